@@ -72,7 +72,7 @@ impl Table {
 ///   vote, unless all voters are gone: an absent one may have become a voter and may still be serving.
 /// * `expected_nodes` nodes are connected.
 ///
-/// Whatever the loss policy, each partition then continues with its surviving owners, or empty if it has none.
+/// Whatever the loss policy, each partition then continues with its surviving owners, or restarts if it has none.
 /// `DataLoss` reports each partition that continues without one of its owners, because that owner may have gone on
 /// alone under a decision that was lost with the group. No write is lost if an owner that knows the partition's latest
 /// epoch has survived.
@@ -90,11 +90,14 @@ impl Table {
 /// shard of the cache, there is a heartbeat every 300 ms and a lease renewal every 400 ms. Each owner expires
 /// tombstones by itself after `tombstone_ttl`, or [earlier](crate::cache#tombstones).
 ///
-/// **`accept_loss`** restarts a partition empty if none of its owners is reachable. During a split, call it only if you
+/// **`accept_loss`** restarts a partition if none of its owners is reachable. During a split, call it only if you
 /// know that the other side serves no clients. It fails with `NoQuorum` or `NoConsensus` if the group cannot decide. It
 /// has no effect if an owner returns or the Raft leader changes before the decision, so check the partition afterwards
 /// and repeat the call if needed. A `loss_policy` of `Majority` or `AnySide` does the same by itself, and so gives up
 /// linearizability for a partition whose owners are all across a long split.
+///
+/// A partition restarts empty, unless the restarting node still has a complete copy, as a former or future owner. Such
+/// a node goes first in an automatic restart. Its copy may lack the latest writes, so `DataLoss` is emitted either way.
 ///
 /// An atomic operation waits until the partition's earlier writes are committed, so a partition executes one per round
 /// trip.

@@ -34,7 +34,7 @@
 //! It becomes primary only if the group decides that proposal. It then logs an empty entry of its own epoch,
 //! and serves once every owner has logged that entry. A live primary may also hand over to another owner; it
 //! stops serving before it proposes that. If no owner is left, the partition stalls until one returns, or until
-//! an operator or the loss policy accepts the loss, which restarts the partition empty.
+//! an operator or the loss policy accepts the loss, which restarts the partition.
 //!
 //! # Fencing and leases
 //! The new primary was an owner in the old config, and logs nothing more from the old primary. The old

@@ -3,7 +3,7 @@
 //! Applying an entry is deterministic, so all members that have applied the same index have the same state. A
 //! [`Change`] is validated when it is applied, as a compare-and-swap on the partition's epoch. Each config's
 //! counter is one above its predecessor's, and its primary was an owner in that predecessor, unless the
-//! partition restarts empty.
+//! partition restarts.
 
 use std::collections::BTreeMap;
 
@@ -37,8 +37,7 @@ pub struct Decided {
     pub epoch: Epoch,
     /// The nodes that hold the partition, primary first.
     pub owners: Vec<Peer>,
-    /// The counter of the epoch in which the partition last started empty: 1, or the epoch in which an
-    /// operator accepted the loss.
+    /// The counter of the epoch in which the partition last started: 1, or that of its restart after a loss.
     pub born: u64,
 }
 

@@ -137,6 +137,14 @@ fn a_learner_keeps_its_replica_while_it_may_have_become_an_owner() {
     assert!(report.histories.iter().all(|history| is_linearizable(history)));
 }
 
+// Catches: a partition that restarts empty, although the draining node that its last config has dropped still runs
+#[test]
+fn a_former_owner_restarts_a_partition_with_its_replica() {
+    let report = execute(&window(1_798_761_383, 100, Rules::all()), &mut Counts::default());
+    assert!(report.violation.is_none(), "{:?}", report.violation);
+    assert!(report.histories.iter().all(|history| is_linearizable(history)));
+}
+
 // Catches: a leader that never repeats a snapshot, which a member has dropped while it had promised another group
 #[test]
 fn a_member_that_has_dropped_its_snapshot_gets_another() {

@@ -1,18 +1,22 @@
 //! Continuing a `Strong` partition after the loss of all its owners, or of the group that decided its config.
 //!
-//! A partition restarts empty only by a decision of the group, and only while no other owner is in the proposer's view.
+//! A partition restarts only by a decision of the group, and only while no other owner is in the proposer's view.
 //! The proposer is an operator's node, or the ring's first owner if the loss policy allows it or the owners ended
 //! together with the previous group. A last owner without a complete replica proposes in place of the ring's first
 //! owner.
+//!
+//! The partition restarts with the proposer's complete replica, or empty. So a former owner or a learner that has one
+//! proposes first. It cannot prove that it has every write, and reports a loss too.
 
-use super::{Change, Decided, RETRY_INTERVAL, StrongContext, StrongReplica};
+use std::time::Duration;
+
+use super::{Change, Decided, RETRY_INTERVAL, StrongContext, StrongReplica, TAKEOVER_STAGGER};
 use crate::cache::error::CacheError;
 use crate::cache::replica::{CacheEvent, ReplicaEffect};
 use crate::cache::version::Epoch;
 
 impl StrongReplica {
-    /// Proposes to restart the partition empty on this node, if no owner is available. Otherwise does
-    /// nothing.
+    /// Proposes to restart the partition on this node, if no owner is available. Otherwise does nothing.
     ///
     /// # Errors
     /// [`CacheError::NoQuorum`] or [`CacheError::NoConsensus`] if the group cannot decide now. A later decision
@@ -38,7 +42,7 @@ impl StrongReplica {
     }
 
     /// Restarts or stalls a partition that has no owner with data in the view. Returns true if a retry is needed.
-    pub(super) fn consider_restart(&mut self, ctx: StrongContext<'_>) -> bool {
+    pub(super) fn consider_restart(&mut self, restartable_since: Duration, ctx: StrongContext<'_>) -> bool {
         let Some(config) = &self.config else { return false };
         let members = ctx.base.members;
         let ended_with_group = config.is_inherited()
@@ -48,10 +52,14 @@ impl StrongReplica {
             return false;
         }
         let is_first = config.has(ctx.base.me) || self.wanted.first() == Some(ctx.base.me);
-        if is_first && ctx.consensus.can_decide() {
-            self.propose_restart(ctx);
+        let is_candidate = is_first || self.has_complete_replica();
+        if is_candidate && ctx.consensus.can_decide() {
+            self.restartable_since = Some(restartable_since);
+            if self.has_complete_replica() || ctx.base.now >= restartable_since + TAKEOVER_STAGGER {
+                self.propose_restart(ctx);
+            }
         }
-        is_first
+        is_candidate
     }
 
     /// Withdraws an undecided restart if an owner is back or the group cannot decide: by the time it can
@@ -80,7 +88,7 @@ impl StrongReplica {
         })
     }
 
-    /// Emits `DataLoss` if this node is the primary of `next`, and `next` restarts the partition empty or drops an
+    /// Emits `DataLoss` if this node is the primary of `next`, and `next` restarts the partition or drops an
     /// ended owner of an inherited config. That owner may have committed writes under a later config that no founder
     /// knew.
     pub(super) fn report_if_lossy(&mut self, next: &Decided, ctx: StrongContext<'_>) {

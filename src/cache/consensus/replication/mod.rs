@@ -107,6 +107,8 @@ pub(crate) struct StrongReplica {
     gone_since: Option<Duration>,
     /// The time since which a working group could have made this draining node an owner, at a lost primary's request.
     awaited_since: Option<Duration>,
+    /// The time since which this node could have proposed a restart, without interruption.
+    restartable_since: Option<Duration>,
     reconcile_at: Option<Duration>,
     last_stream: u64,
     /// The followers and stream IDs that this node had when it last stopped leading.
@@ -135,6 +137,7 @@ impl StrongReplica {
             creation: None,
             gone_since: None,
             awaited_since: None,
+            restartable_since: None,
             reconcile_at: None,
             last_stream: 0,
             abandoned_streams: Vec::new(),
@@ -199,12 +202,14 @@ impl StrongReplica {
         self.store().applied()
     }
 
-    /// Returns whether the replica has the write `at_least`. A write from before an accepted loss is `Lost`.
+    /// Returns whether the replica has the write `at_least`. One that a restart has not kept is `Lost`.
     pub(crate) fn covers(&self, at_least: &Version) -> Coverage {
-        if self.data.is_some() && at_least.epoch.counter < self.data_born {
+        let lineage = self.store().lineage();
+        let predates_restart = self.data.is_some() && at_least.epoch.counter < self.data_born;
+        if predates_restart && !lineage.surely_contains(self.end(), at_least) {
             return Coverage::Lost;
         }
-        contains(self.store().lineage(), self.end(), at_least)
+        contains(lineage, self.end(), at_least)
     }
 
     /// Returns true if this node would have `write` had it survived, so that its absence proves it lost.
@@ -311,19 +316,20 @@ impl StrongReplica {
         if !newer {
             return;
         }
-        if self.data_born != config.born && self.data.is_some() {
-            // The operator accepted the loss of this data, so it must not come back.
-            self.stop_leading();
-            self.data = None;
-            self.follow = None;
-        }
         // A group that inherits the proposed config changes its epoch counter.
         let is_inherited =
             |own: &Decided| config.is_inherited() && own.owners == config.owners && own.born == config.born;
         let creation = self.creation.take();
         if creation.is_some_and(|creation| creation == config || is_inherited(&creation)) {
-            self.data = Some(Box::new(ReplicaData::empty(ctx.base.config)));
+            if !self.has_complete_replica() {
+                self.data = Some(Box::new(ReplicaData::empty(ctx.base.config)));
+            }
             self.data_born = config.born;
+        } else if self.data_born != config.born && self.data.is_some() {
+            // The loss of this data has been accepted, so it must not come back.
+            self.stop_leading();
+            self.data = None;
+            self.follow = None;
         }
         self.report_if_lossy(&config, ctx);
         let primary = config.epoch.primary.clone();
@@ -352,13 +358,14 @@ impl StrongReplica {
     /// Takes the next step for this node's role, and arms the retry timer if anything remains pending.
     fn reconcile(&mut self, ctx: StrongContext<'_>) {
         let waits = self.reconsider_loss(ctx);
+        let restartable_since = self.restartable_since.take().unwrap_or(ctx.base.now);
         let unsettled = match &self.config {
             None => self.consider_creation(ctx),
             Some(config) if config.epoch.primary == *ctx.base.me && self.lead.is_some() => {
                 self.reconfigure(ctx)
             }
             Some(config) if config.epoch.primary == *ctx.base.me => self.hand_over_without_data(ctx),
-            Some(_) => self.consider_takeover(ctx),
+            Some(_) => self.consider_takeover(restartable_since, ctx),
         };
         let delays_drain = self.drop_unneeded_data(ctx);
         self.report_state(ctx);
@@ -420,7 +427,7 @@ impl StrongReplica {
 
     /// Proposes this node as primary if the takeover rule of the [module](self) allows it. Returns true if a
     /// retry is needed.
-    fn consider_takeover(&mut self, ctx: StrongContext<'_>) -> bool {
+    fn consider_takeover(&mut self, restartable_since: Duration, ctx: StrongContext<'_>) -> bool {
         let me = ctx.base.me;
         let live = &ctx.base.members.live;
         let now = ctx.base.now;
@@ -438,7 +445,7 @@ impl StrongReplica {
         let living: Vec<_> = config.owners.iter().filter(|owner| live.contains(*owner)).collect();
         let whole = self.has_complete_replica();
         if living.iter().all(|owner| *owner == me && !whole) {
-            return self.consider_restart(ctx);
+            return self.consider_restart(restartable_since, ctx);
         }
         let Some(rank) = living.iter().position(|owner| *owner == me) else { return false };
         let mut is_bound_by_lease = ctx.leases.granted_until(primary).is_some_and(|until| now <= until);
@@ -469,7 +476,8 @@ impl StrongReplica {
 
     /// Drops the data if this node is not an owner, follows no stream, and is not wanted by the ring. It waits while
     /// the primary is unreachable, because the group may have made it an owner at that primary's last request. A
-    /// draining node waits only for that decision. Returns true if a retry is needed.
+    /// draining node waits only for that decision, or for its own restart of the partition.
+    /// Returns true if a retry is needed.
     fn drop_unneeded_data(&mut self, ctx: StrongContext<'_>) -> bool {
         let me = ctx.base.me;
         let members = ctx.base.members;
@@ -480,7 +488,8 @@ impl StrongReplica {
             return false;
         }
         let is_draining = members.draining.contains(me);
-        if is_draining && self.gone_since.is_some() && ctx.consensus.is_working() {
+        let awaits_decision = self.gone_since.is_some() && self.restartable_since.is_none();
+        if is_draining && awaits_decision && ctx.consensus.is_working() {
             self.awaited_since = Some(awaited_since);
         }
         let has_waited = self.awaited_since.is_some_and(|since| since + LAST_DECISION_TIME <= ctx.base.now);

@@ -321,6 +321,24 @@ fn accept_loss_takes_effect_immediately_or_never() {
     assert!(net.copy(2).serving().is_some() && net.copy(2).store().is_empty());
 }
 
+#[test]
+fn a_restart_keeps_the_writes_of_a_former_owner_and_reports_later_ones_lost() {
+    let mut net = Net::new(2, 2, CacheConfig::new("c"));
+    net.write(1, &put(1)).unwrap();
+    net.settle();
+    let kept = net.copy(0).end().unwrap().clone();
+    net.set_view(0, &[0]);
+    net.wait(1000);
+    net.write(2, &put(2)).unwrap();
+    let lost = net.copy(0).end().unwrap().clone();
+    net.set_view(1, &[1]);
+    net.with(1, StrongReplica::accept_loss).unwrap();
+    net.wait(1000);
+    assert!(net.copy(1).serving().is_some());
+    assert_eq!(net.copy(1).store().len(), 1);
+    assert_eq!([kept, lost].map(|write| net.copy(1).covers(&write)), [Coverage::Yes, Coverage::Lost]);
+}
+
 // Catches: purging tombstones only on writes, which a partition full of tombstones refuses
 #[test]
 fn tombstones_expire() {
