@@ -36,3 +36,9 @@ fn an_older_minority_joins_the_younger_cluster() {
 fn a_record_does_not_conflict_with_itself() {
     run_with_expiry(&Options::of_seed(1_798_760_924).steps(400)).unwrap();
 }
+
+// Catches: a simulated scope that stays in dispute after the last fault, so that a former minority keeps its tombstones.
+#[test]
+fn a_dispute_ends_without_a_change_of_the_view() {
+    run_with_expiry(&Options::of_seed(1_798_771_319).steps(400)).unwrap();
+}

@@ -39,6 +39,7 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
         }
     }
     let took = until_at_rest(cluster, all)?;
+    cluster.review_disputes()?;
 
     // Let merges finish and pending operations time out.
     let timeout_ms = cluster.setup().timeout_ms;

@@ -149,6 +149,8 @@ struct Slot {
     knows: BTreeSet<u32>,
     /// The largest view of this incarnation.
     most_seen: usize,
+    /// True if the node was last told that its view is not agreed.
+    is_disputed: bool,
     /// The global time of the last input.
     last_input: Duration,
     /// The number of inputs at that instant.
@@ -243,6 +245,7 @@ impl Cluster {
                 serves: BTreeMap::new(),
                 knows: BTreeSet::new(),
                 most_seen: 0,
+                is_disputed: false,
                 last_input: Duration::ZERO,
                 inputs_at_once: 0,
             })

@@ -277,7 +277,19 @@ impl Cluster {
                 let view: Vec<Peer> = slot.view.iter().cloned().collect();
                 let settled = slot.settled;
                 let side = Side { disputed: !agreed, dead: self.dead_to(place, agreed), ..Side::default() };
+                self.slots[place].is_disputed = side.disputed;
                 self.input(place, |node, now| node.handle_view_and_side(&view, settled, side.clone(), now))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports the disputed views again. A view is otherwise reported only when one changes, so a node would not learn
+    /// of an agreement that it reaches by the end of a link's brief break, or during a pause.
+    pub(in crate::testing::cache) fn review_disputes(&mut self) -> Checked {
+        for place in 0..self.len() {
+            if self.is_running(place) && self.slots[place].is_disputed {
+                self.report_view(place)?;
             }
         }
         Ok(())
