@@ -183,7 +183,7 @@ pub enum CacheError {
     /// No owner is ready to serve the partition, for example during startup or failover.
     #[error(
         "partition {partition} has no active owner; nothing was changed; if its owners will not return, call \
-         Muster::accept_loss"
+         Muster::accept_loss, or restart the lost voters of a Strong cache"
     )]
     NotActive {
         /// The partition without an active owner.
@@ -222,7 +222,7 @@ pub enum CacheError {
     /// because the cache has `require_majority` set and the node is outside the majority.
     #[error(
         "no quorum: only {got} of {need} required nodes are reachable; nothing was changed; if the others will not \
-         return, call Muster::accept_loss"
+         return, call Muster::accept_loss, or restart the lost voters of a Strong cache"
     )]
     NoQuorum {
         /// The number of reachable owners or nodes.
