@@ -361,6 +361,32 @@ async fn a_cache_that_has_lost_two_of_three_voters_names_the_missing_node_and_ke
     fill(&all[1], 50, "w").await;
 }
 
+// Catches: a new group that silently creates the partitions of which its founders have not heard
+#[tokio::test(start_paused = true)]
+async fn a_survivor_outside_the_group_keeps_its_copies_and_all_losses_are_reported() {
+    let config = strong().partitions(256);
+    let (network, mut nodes, mut all) = three_nodes(&config).await;
+    for (from, to) in [("a", "b"), ("b", "a"), ("a", "c"), ("c", "a"), ("b", "c"), ("c", "b")] {
+        network.delay(from, to, Duration::from_millis(1)..Duration::from_millis(2));
+    }
+    placed(&all).await;
+    fill(&all[0], 300, "v").await;
+    let served = |i: &usize| all[2].status(all[2].partition_of(format!("user:{i}"))).unwrap().serving;
+    let kept = (0..300).filter(served).count();
+    network.crash("b");
+    remove_node("b", &mut nodes, &mut all);
+    // The group cannot admit the new a, but c sends it copies of the partitions that it serves.
+    restart(&network, &["a"], &config, (&mut nodes, &mut all)).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    restart(&network, &["c"], &config, (&mut nodes, &mut all)).await;
+    nodes.push(start(&network, "b").await);
+    all.push(open(&nodes[2], &config).await);
+    settle(&nodes).await;
+    placed(&all).await;
+    assert_eq!(count_readable(&all[1], 300, "v").await, kept);
+    assert_eq!(losses(&all), 256);
+}
+
 /// The delay of every packet. It widens the windows, which last a few round trips.
 const LATENCY: Duration = Duration::from_millis(20);
 

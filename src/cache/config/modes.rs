@@ -75,7 +75,8 @@ impl Table {
 /// Whatever the loss policy, each partition then continues with its surviving owners, or restarts if it has none.
 /// `DataLoss` reports each partition that continues without one of its owners, because that owner may have gone on
 /// alone under a decision that was lost with the group. No write is lost if an owner that knows the partition's latest
-/// epoch has survived.
+/// epoch has survived. If only new nodes survive, and they have not yet heard from the group or a primary, the cache
+/// starts as if all nodes had stopped.
 ///
 /// **Writes** take a round trip to the slowest owner, and wait for a silent owner until the group removes it. If fewer
 /// than `min_copies` owners then remain, the write fails with `NotEnoughAcks`; those owners have it, but it may be
@@ -94,7 +95,7 @@ impl Table {
 /// know that the other side serves no clients. It fails with `NoQuorum` or `NoConsensus` if the group cannot decide. It
 /// has no effect if an owner returns or the Raft leader changes before the decision, so check the partition afterwards
 /// and repeat the call if needed. A `loss_policy` of `Majority` or `AnySide` does the same by itself, and so gives up
-/// linearizability for a partition whose owners are all across a long split.
+/// linearizability for a partition whose owners are all across a long split. The heal then discards their replicas.
 ///
 /// A partition restarts empty, unless the restarting node still has a complete copy, as a former or future owner. Such
 /// a node goes first in an automatic restart. Its copy may lack the latest writes, so `DataLoss` is emitted either way.
@@ -160,7 +161,7 @@ pub enum ReadMode {
 /// A partition continues with the most advanced remaining replica, or empty. Its new primary emits
 /// [`DataLoss`](crate::cache::CacheEvent::DataLoss), logs a warning and counts it in `CacheStats::data_losses`. If the
 /// missing owners were across a split, their records are [merged](crate::cache#network-splits-and-pauses) when it
-/// heals.
+/// heals. A `Strong` cache discards them instead.
 ///
 /// Under any policy, an operator can resume one partition with [`accept_loss`](crate::cache::Cache::accept_loss), or
 /// all with [`accept_all_losses`](crate::cache::Cache::accept_all_losses). One call on any node is enough.

@@ -109,6 +109,9 @@ impl StrongReplica {
     ///
     /// If the group was founded without this node and did not inherit the partition, it has started the
     /// partition anew, possibly with lower epochs. This node's config and data are then void.
+    ///
+    /// The group's founders may never have received the earlier group's log. A partition that none of them knew may
+    /// then have had data, and is reported as lost.
     pub(crate) fn handle_new_group(&mut self, ctx: StrongContext<'_>) {
         let is_current = |own: &Decided| match ctx.consensus.config(self.id) {
             Some(decided) => {
@@ -118,11 +121,14 @@ impl StrongReplica {
             }
             None => ctx.consensus.is_founder() && self.follow.is_some(),
         };
-        if !self.config.as_ref().is_none_or(is_current) {
-            if self.is_active() {
-                let event = CacheEvent::DataLoss { partition: self.id, missing: Vec::new(), records: 0 };
-                self.effects.push_back(ReplicaEffect::Event(event));
-            }
+        let is_void = !self.config.as_ref().is_none_or(is_current);
+        let is_inherited = ctx.consensus.config(self.id).is_some_and(|decided| decided.generation() > 0);
+        let is_forgotten = self.config.is_none() && !is_inherited;
+        if is_forgotten || (is_void && self.is_active()) {
+            let event = CacheEvent::DataLoss { partition: self.id, missing: Vec::new(), records: 0 };
+            self.effects.push_back(ReplicaEffect::Event(event));
+        }
+        if is_void {
             self.stop_leading();
             self.config = None;
             self.reported_config = None;
