@@ -123,7 +123,7 @@ impl Capability {
 /// | `deadlines` | The node accepts requests and calls with the caller's timeout, and tells a caller whether it admits calls before that sends a payload again. Its services queue all calls within a caller's budget. |
 /// | `history-changes` | The node tells which groups of a history have changed. With an older primary, a subscribing node compares all its groups of a partition after any write to it. |
 /// | `cache-shrinks` | As a primary, the node evicts down to the size that a backup names. An older primary adds up the requests of all owners, so it can evict too much while the owners change. |
-/// | `cluster-ages` | The node tells when its cluster formed. When two clusters that formed apart meet, the older one wins. Its snapshots include the keys of purged deletes. |
+/// | `cluster-ages` | The node tells when its cluster formed. When two clusters that formed apart meet, the older one wins. Its snapshots include the keys of purged deletes. In a `Strong` cache, it offers its copy of a partition that has lost all its owners, and notes a Raft group that cannot admit it. |
 /// | `removals` | The node removes its members from a group, or closes them, at a peer's request. A removal names the nodes that lack it. |
 /// | `actor-turns` | The node passes calls on to actors that await their turn to move, tells whether an actor starts, ends those that have lost at a heal, and does not count a call whose reply an actor has kept against its budgets. |
 /// | `zones` | The node tells its zone. A cache places replicas by zone once all nodes with it open have the capability. |

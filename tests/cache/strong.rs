@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use muster_router::cache::{Applied, CacheConfig, CacheError, CallOptions, LossPolicy, ReadMode, WriteMode};
-use muster_router::transport::memory::Network;
-use muster_router::{Reason, record};
+use muster_router::cache::{
+    Applied, Cache, CacheConfig, CacheError, CallOptions, LossPolicy, ReadMode, WriteMode,
+};
+use muster_router::transport::memory::{Fault, Network};
+use muster_router::{Muster, Reason, record};
 
 use crate::cluster::*;
 use crate::healing::{losses, placed, restart};
@@ -364,11 +366,19 @@ async fn a_cache_that_has_lost_two_of_three_voters_names_the_missing_node_and_ke
 // Catches: a new group that silently creates the partitions of which its founders have not heard
 #[tokio::test(start_paused = true)]
 async fn a_survivor_outside_the_group_keeps_its_copies_and_all_losses_are_reported() {
-    let config = strong().partitions(256);
+    survive_outside_the_group(256).await;
+}
+
+// Catches: a shard that has received no copy, and takes the new group for the cache's first
+#[tokio::test(start_paused = true)]
+async fn a_survivor_outside_the_group_reports_the_losses_of_every_shard() {
+    survive_outside_the_group(4).await;
+}
+
+async fn survive_outside_the_group(partitions: u32) {
+    let config = strong().partitions(partitions);
     let (network, mut nodes, mut all) = three_nodes(&config).await;
-    for (from, to) in [("a", "b"), ("b", "a"), ("a", "c"), ("c", "a"), ("b", "c"), ("c", "b")] {
-        network.delay(from, to, Duration::from_millis(1)..Duration::from_millis(2));
-    }
+    add_latency(&network);
     placed(&all).await;
     fill(&all[0], 300, "v").await;
     let served = |i: &usize| all[2].status(all[2].partition_of(format!("user:{i}"))).unwrap().serving;
@@ -384,7 +394,56 @@ async fn a_survivor_outside_the_group_keeps_its_copies_and_all_losses_are_report
     settle(&nodes).await;
     placed(&all).await;
     assert_eq!(count_readable(&all[1], 300, "v").await, kept);
-    assert_eq!(losses(&all), 256);
+    assert_eq!(losses(&all), u64::from(partitions));
+}
+
+/// Returns a cluster in which only the first node has the 20 records of the one partition. It was replaced as an owner
+/// during a split, and both owners crashed before the heal.
+async fn with_only_a_former_owner() -> (Network, Vec<Muster>, Vec<Cache>) {
+    // The first three become the voters. The ring prefers the first and the last two as owners.
+    let names = ["a", "b", "e", "c", "d"];
+    let config = strong().partitions(1);
+    let network = Network::new();
+    network.rule("*", "*", Fault::Delay(Duration::from_millis(1)..Duration::from_millis(2)));
+    let mut nodes = Vec::from(cluster(&network, names).await);
+    let mut all = open_all(&nodes[..3], &config).await;
+    all.extend(open_all(&nodes[3..], &config).await);
+    placed(&all).await;
+    fill(&all[0], 20, "v").await;
+    for other in &names[1..] {
+        network.cut(names[0], other);
+    }
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    for owner in &names[3..] {
+        network.crash(owner);
+        remove_node(owner, &mut nodes, &mut all);
+    }
+    network.heal_all();
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    let copies = all.iter().flat_map(partitions).map(|status| (status.records, status.serving));
+    assert_eq!(Vec::from_iter(copies), [(20, false), (0, false), (0, false)]);
+    (network, nodes, all)
+}
+
+// Catches: an empty restart on the operator's node, which discards another node's copy
+#[tokio::test(start_paused = true)]
+async fn accept_loss_on_another_node_keeps_the_copy_of_a_former_owner() {
+    let (_network, _nodes, all) = with_only_a_former_owner().await;
+    all[1].accept_all_losses().unwrap();
+    placed(&all).await;
+    assert_eq!(count_readable(&all[2], 20, "v").await, 20);
+    assert_eq!(losses(&all), 1);
+}
+
+// Catches: a drain that drops the last copy of a stalled partition, and returns `Ok`
+#[tokio::test(start_paused = true)]
+async fn a_former_owner_with_the_last_copy_drains_only_after_the_restart() {
+    let (_network, nodes, all) = with_only_a_former_owner().await;
+    all[0].drain(Duration::from_secs(20)).await.unwrap_err();
+    all[1].accept_all_losses().unwrap();
+    nodes[0].drain(WATCHDOG).await.unwrap();
+    nodes[0].shutdown().await;
+    assert_eq!(count_readable(&all[2], 20, "v").await, 20);
 }
 
 /// The delay of every packet. It widens the windows, which last a few round trips.

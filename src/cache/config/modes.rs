@@ -75,7 +75,7 @@ impl Table {
 /// Whatever the loss policy, each partition then continues with its surviving owners, or restarts if it has none.
 /// `DataLoss` reports each partition that continues without one of its owners, because that owner may have gone on
 /// alone under a decision that was lost with the group. No write is lost if an owner that knows the partition's latest
-/// epoch has survived. If only new nodes survive, and they have not yet heard from the group or a primary, the cache
+/// epoch has survived. If only new nodes survive, and they have not yet heard from any member of the group, the cache
 /// starts as if all nodes had stopped.
 ///
 /// **Writes** take a round trip to the slowest owner, and wait for a silent owner until the group removes it. If fewer
@@ -97,8 +97,10 @@ impl Table {
 /// and repeat the call if needed. A `loss_policy` of `Majority` or `AnySide` does the same by itself, and so gives up
 /// linearizability for a partition whose owners are all across a long split. The heal then discards their replicas.
 ///
-/// A partition restarts empty, unless the restarting node still has a complete copy, as a former or future owner. Such
-/// a node goes first in an automatic restart. Its copy may lack the latest writes, so `DataLoss` is emitted either way.
+/// A partition restarts with the most advanced complete copy that a connected node has as a former or future owner, or
+/// empty. That copy may lack the latest writes and deletes, so `DataLoss` is emitted either way. The restart waits until
+/// that node, too, reaches the Raft leader and none of the owners. A node with a copy cannot finish a drain while the
+/// partition stalls. Nodes of release 0.1.3 or older are not asked for their copies.
 ///
 /// An atomic operation waits until the partition's earlier writes are committed, so a partition executes one per round
 /// trip.

@@ -103,7 +103,7 @@ impl Consensus {
         self.established().is_some_and(|group| !self.evidence.covers(group) && !self.has_no_voter(group))
     }
 
-    fn established(&self) -> Option<&Group> {
+    pub(super) fn established(&self) -> Option<&Group> {
         self.group.as_ref().filter(|group| group.state().established)
     }
 

@@ -119,7 +119,7 @@ pub(crate) use lease::Leases;
 pub use message::{ConsensusMessage, GroupId, RaftMessage};
 use recovery::Recovery;
 pub use replication::CopyMessage;
-pub(crate) use replication::{StrongContext, StrongReplica};
+pub(crate) use replication::{SearchMessage, StrongContext, StrongReplica};
 pub use state::{Change, Decided, Member, Role};
 
 /// The interval of the Raft library's logical clock.

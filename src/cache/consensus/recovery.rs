@@ -10,12 +10,13 @@
 //! * Inherited epoch counters and the successor's log start at the next multiple of [`GENERATION`]. They are
 //!   therefore above everything that the old group decided, including decisions that no founder learned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::message::{GroupId, MAX_NUMBER};
-use super::{Consensus, Decided};
+use super::{Consensus, Decided, Member};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::Mutation;
+use crate::types::Peer;
 
 /// The range of epoch counters and log indices that one group may use.
 const GENERATION: u64 = 1 << 32;
@@ -95,6 +96,24 @@ impl Consensus {
 
     pub(super) fn is_founder(&self) -> bool {
         self.group.as_ref().is_some_and(|group| group.founders.contains(&self.me))
+    }
+
+    /// Returns the peers that this node's established group lacks the voters to admit, each with that group.
+    pub(crate) fn unadmitted_peers(&self) -> Vec<(&Peer, &GroupId)> {
+        let Some(group) = self.established() else { return Vec::new() };
+        let (present, majority) = self.quorum();
+        if present >= majority {
+            return Vec::new();
+        }
+        let admitted: BTreeSet<&Member> = group.state().members.values().collect();
+        let unadmitted = self.members.iter().filter(|member| !admitted.contains(member));
+        unadmitted.map(|member| (&member.peer, &group.id)).collect()
+    }
+
+    /// Notes that a group exists which cannot admit this node. If this node outlives all its members, it then reports
+    /// the loss instead of taking the next group for the cache's first.
+    pub(crate) fn handle_stalled_group(&mut self, group: GroupId) {
+        self.recovery.established.get_or_insert(group);
     }
 
     /// Records a founder's configs, for a group that this node may found.

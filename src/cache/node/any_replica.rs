@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::cache::config::WriteMode;
 #[cfg(feature = "consensus")]
-use crate::cache::consensus::{CopyMessage, Decided, StrongContext, StrongReplica};
+use crate::cache::consensus::{CopyMessage, Decided, SearchMessage, StrongContext, StrongReplica};
 use crate::cache::error::CacheError;
 use crate::cache::operation::{Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
@@ -253,6 +253,15 @@ impl Replica {
             && let Some(ctx) = context.strong()
         {
             replica.handle_message(from, message, ctx);
+        }
+    }
+
+    #[cfg(feature = "consensus")]
+    pub(super) fn handle_search(&mut self, from: &Peer, message: SearchMessage, context: InputContext<'_>) {
+        if let Replica::Strong(replica) = self
+            && let Some(ctx) = context.strong()
+        {
+            replica.handle_search(from, message, ctx);
         }
     }
 

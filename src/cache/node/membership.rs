@@ -512,6 +512,11 @@ impl Membership {
             continues_on_drain: settings.config.continues_on_drain() && reports_losses,
             all_support_splits: peers.support(Capability::CacheSplits).lacking.is_empty(),
             all_take_long_strides: peers.support(Capability::VoterTerms).lacking.is_empty(),
+            #[cfg(feature = "consensus")]
+            unsearchable: match self.learns_capabilities() {
+                true => peers.support(Capability::ClusterAges).lacking,
+                false => peers.participants().chain(peers.up()).cloned().collect(),
+            },
             departed: self.compute_departed(settings, now),
             side: self.compute_side(settings),
         }

@@ -425,6 +425,14 @@ impl CacheNode {
                     self.settle(now);
                 }
             }
+            #[cfg(feature = "consensus")]
+            Message::Loss(body) => {
+                let (session, message) = *body;
+                if self.shared.peers().session_up(from) == Some(session) {
+                    self.handle_loss(from, message, now);
+                    self.settle(now);
+                }
+            }
             Message::Briefing(briefing) => {
                 if self.shared.membership.handle_briefing(from, *briefing, now) {
                     self.members_changed(now);
@@ -556,6 +564,21 @@ impl CacheNode {
                 if let Some(index) = self.shared.replicas.index_of(partition) {
                     self.shared.with_replica(index, now, |replica, context| {
                         replica.handle_strong_message(from, message, context)
+                    });
+                }
+            }
+        }
+    }
+
+    #[cfg(feature = "consensus")]
+    fn handle_loss(&mut self, from: &Peer, message: strong::LossMessage, now: Duration) {
+        let Some((strong, _)) = self.shared.strong_mut() else { return };
+        match message {
+            strong::LossMessage::StalledGroup(group) => strong.handle_stalled_group(group),
+            strong::LossMessage::Search(partition, message) => {
+                if let Some(index) = self.shared.replicas.index_of(partition) {
+                    self.shared.with_replica(index, now, |replica, context| {
+                        replica.handle_search(from, message, context)
                     });
                 }
             }
@@ -876,6 +899,13 @@ impl CacheNode {
                         let partition = self.shared.replicas.partition_at(index);
                         let message = strong::StrongMessage::Copy { partition, message };
                         self.shared.send(to, lane, CacheMessage::Strong { session, message });
+                    }
+                }
+                #[cfg(feature = "consensus")]
+                ReplicaEffect::SendSearch { to, message } => {
+                    let partition = self.shared.replicas.partition_at(index);
+                    if let Some((_, mut shard)) = self.shared.strong_mut() {
+                        shard.send_loss(to, strong::LossMessage::Search(partition, message));
                     }
                 }
                 #[cfg(feature = "consensus")]

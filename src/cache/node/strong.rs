@@ -19,7 +19,8 @@ use super::outbox::Outbox;
 use super::settings::Settings;
 use super::tagged::Message;
 use crate::cache::consensus::{
-    Change, Consensus, ConsensusEffect, ConsensusMessage, CopyMessage, Decided, Defunct, Leases, Member,
+    Change, Consensus, ConsensusEffect, ConsensusMessage, CopyMessage, Decided, Defunct, GroupId, Leases,
+    Member, SearchMessage,
 };
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::partition::PartitionId;
@@ -59,6 +60,15 @@ pub enum StrongMessage {
         /// The payload for the receiving replica.
         message: CopyMessage,
     },
+}
+
+/// A message about lost owners or voters. Variants are encoded by position.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum LossMessage {
+    /// A message for the receiver's replica of this partition.
+    Search(PartitionId, SearchMessage),
+    /// The sender's group is established, but lacks the voters to admit the receiver.
+    StalledGroup(GroupId),
 }
 
 /// The consensus and lease state of a shard.
@@ -104,6 +114,16 @@ impl Surroundings<'_> {
     fn send_strong(&mut self, to: Peer, message: StrongMessage) {
         if let Some(session) = self.membership.peers().session_up(&to) {
             self.send(to, CacheMessage::Strong { session, message }.into());
+        }
+    }
+
+    /// Like `send_strong`, but also drops the message unless `to` is known to read it. All senders retry.
+    pub(super) fn send_loss(&mut self, to: Peer, message: LossMessage) {
+        let peers = self.membership.peers();
+        if let Some(session) = peers.session_up(&to)
+            && peers.has(&to, Capability::ClusterAges) == Some(true)
+        {
+            self.send(to, Message::Loss(Box::new((session, message))));
         }
     }
 
@@ -289,6 +309,10 @@ impl Strong {
         self.consensus.handle_defunct(notice, now);
     }
 
+    pub(super) fn handle_stalled_group(&mut self, group: GroupId) {
+        self.consensus.handle_stalled_group(group);
+    }
+
     pub(super) fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {
         self.touched = true;
         self.consensus.handle_peer_up(peer, now);
@@ -369,6 +393,9 @@ impl Strong {
         }
         if self.leases.next_renewal().is_some_and(|at| at <= now) {
             self.ask_for_leases(now, shard);
+            for (peer, group) in self.consensus.unadmitted_peers() {
+                shard.send_loss(peer.clone(), LossMessage::StalledGroup(group.clone()));
+            }
         }
     }
 }
@@ -507,5 +534,27 @@ mod tests {
         message.encode(&mut bytes).unwrap();
         assert_eq!(bytes, [75, 3, 1, b'a', 2, 4, 5, 1, 1, b'b', 2]);
         assert_eq!(Message::decode(&bytes), Ok((message, &[][..])));
+    }
+
+    /// A change here breaks rolling upgrades.
+    #[test]
+    fn golden_bytes_of_the_loss_messages() {
+        use serde_json::json;
+
+        let peer = Peer::new(NodeId::new("a").unwrap(), Incarnation::new(2).unwrap());
+        let ask = json!({ "Ask": { "counter": 5, "restart": true } });
+        let answer = json!({ "Answer": { "counter": 5, "end": { "counter": 4, "seq": 6 } } });
+        let group = json!({ "attempt": 3, "founder": Member { peer, opening: 4 } });
+        for (sample, golden) in [
+            (json!({ "Search": [3, ask] }), &[89, 7, 0, 3, 0, 5, 1][..]),
+            (json!({ "Search": [3, answer] }), &[89, 7, 0, 3, 1, 5, 1, 4, 6]),
+            (json!({ "StalledGroup": group }), &[89, 7, 1, 3, 1, b'a', 2, 4]),
+        ] {
+            let message = Message::Loss(Box::new((7, serde_json::from_value(sample).unwrap())));
+            let mut bytes = Vec::new();
+            message.encode(&mut bytes).unwrap();
+            assert_eq!(bytes, golden);
+            assert_eq!(Message::decode(&bytes), Ok((message, &[][..])));
+        }
     }
 }

@@ -32,6 +32,8 @@ const PURGED: u8 = 79;
 const INHERITANCE: u8 = 69;
 #[cfg(feature = "consensus")]
 const DEFUNCT: u8 = 75;
+#[cfg(feature = "consensus")]
+const LOSS: u8 = 89;
 
 /// Any message between the corresponding shards of two nodes.
 #[derive(Clone, Debug, PartialEq)]
@@ -56,6 +58,9 @@ pub(crate) enum Message {
     /// The notice that a consensus group is defunct: half of its voters have ended. Needs the capability `CacheSplits`.
     #[cfg(feature = "consensus")]
     Defunct(Box<crate::cache::consensus::Defunct>),
+    /// The session as in [`CacheMessage::Strong`], and a message. Needs the capability `ClusterAges`.
+    #[cfg(feature = "consensus")]
+    Loss(Box<(u32, super::strong::LossMessage)>),
     /// A forwarded command. A lookup is encoded as the `Forward` of release 0.1.0; any other needs the
     /// capability `CacheCommands`.
     Command(ForwardCommand),
@@ -84,6 +89,8 @@ impl Message {
             Message::Inheritance(configs) => codec::write_tagged(INHERITANCE, configs, out),
             #[cfg(feature = "consensus")]
             Message::Defunct(notice) => codec::write_tagged(DEFUNCT, notice, out),
+            #[cfg(feature = "consensus")]
+            Message::Loss(body) => codec::write_tagged(LOSS, body, out),
             Message::Briefing(briefing) => codec::write_tagged(Briefing::TAG, briefing, out),
             Message::Founding(report) => codec::write_tagged(Founding::TAG, report, out),
             Message::Purged(keys) => codec::write_tagged(PURGED, keys, out),
@@ -133,6 +140,8 @@ impl Message {
             }
             #[cfg(feature = "consensus")]
             Some((&DEFUNCT, rest)) => codec::read(rest).map(|(body, rest)| (Message::Defunct(body), rest)),
+            #[cfg(feature = "consensus")]
+            Some((&LOSS, rest)) => codec::read(rest).map(|(body, rest)| (Message::Loss(body), rest)),
             Some((&PURGED, rest)) => codec::read(rest).map(|(body, rest)| (Message::Purged(body), rest)),
             Some((&BALLOT, rest)) => codec::read(rest).map(|(body, rest)| (Message::Ballot(body), rest)),
             Some((&DEPARTURES, rest)) => {
@@ -159,7 +168,7 @@ impl Message {
             Message::Base(message) => message.payload_len(),
             Message::Departures(_) | Message::Ballot(_) | Message::Briefing(_) | Message::Founding(_) => 0,
             #[cfg(feature = "consensus")]
-            Message::Inheritance(_) | Message::Defunct(_) => 0,
+            Message::Inheritance(_) | Message::Defunct(_) | Message::Loss(_) => 0,
             Message::Command(forward) => forward.command.wire_len(),
             Message::Clock(_)
             | Message::ConfigDigest(_)
@@ -177,9 +186,10 @@ impl Message {
         match self {
             Message::Base(CacheMessage::Replica { .. } | CacheMessage::NotOpen | CacheMessage::Bye) => true,
             #[cfg(feature = "consensus")]
-            Message::Base(CacheMessage::Strong { .. }) | Message::Inheritance(_) | Message::Defunct(_) => {
-                true
-            }
+            Message::Base(CacheMessage::Strong { .. })
+            | Message::Inheritance(_)
+            | Message::Defunct(_)
+            | Message::Loss(_) => true,
             _ => false,
         }
     }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::message::ReplicaMessage;
 #[cfg(feature = "consensus")]
-use crate::cache::consensus::{Change, CopyMessage};
+use crate::cache::consensus::{Change, CopyMessage, SearchMessage};
 use crate::cache::error::CacheError;
 use crate::cache::operation::Reply;
 use crate::cache::partition::PartitionId;
@@ -129,6 +129,9 @@ pub(crate) enum ReplicaEffect {
     /// Like `Send`, between the replicas of a `Strong` cache.
     #[cfg(feature = "consensus")]
     SendStrong { to: Peer, lane: Lane, message: CopyMessage },
+    /// Like `SendStrong`, in the search for a remaining copy.
+    #[cfg(feature = "consensus")]
+    SendSearch { to: Peer, message: SearchMessage },
     /// Submit the change to the Raft group of a `Strong` cache.
     #[cfg(feature = "consensus")]
     Propose(Change),

@@ -37,6 +37,9 @@ pub(crate) struct Participants {
     /// True unless a participant lacks the capability `VoterTerms`. The majority skips epochs to outrank the other side
     /// of a split, and in that release it always skips the smaller number; see [`split`](super::split).
     pub(crate) all_take_long_strides: bool,
+    /// The peers that cannot be asked for their copy of a `Strong` partition, for lack of the capability `ClusterAges`.
+    #[cfg(feature = "consensus")]
+    pub(crate) unsearchable: Vec<Peer>,
     pub(crate) departed: Departed,
     pub(crate) side: CacheSide,
 }

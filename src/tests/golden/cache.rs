@@ -49,6 +49,8 @@ fn check_messages(samples: &[Message]) {
         Message::Inheritance(_) => "inheritance",
         #[cfg(feature = "consensus")]
         Message::Defunct(_) => "defunct",
+        #[cfg(feature = "consensus")]
+        Message::Loss(_) => unreachable!("`cache/node/strong.rs` has these"),
         Message::Command(_) => "command",
         Message::Clock(_) => "clock",
         Message::ConfigDigest(_) => unreachable!("`cache/node/told_configs.rs` has these"),

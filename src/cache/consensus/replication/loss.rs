@@ -1,22 +1,21 @@
 //! Continuing a `Strong` partition after the loss of all its owners, or of the group that decided its config.
 //!
 //! A partition restarts only by a decision of the group, and only while no other owner is in the proposer's view.
-//! The proposer is an operator's node, or the ring's first owner if the loss policy allows it or the owners ended
-//! together with the previous group. A last owner without a complete replica proposes in place of the ring's first
-//! owner.
+//! An operator's node asks for the restart, or the ring's first owner if the loss policy allows it or the owners ended
+//! together with the previous group. A last owner without a complete replica asks in place of the ring's first owner.
 //!
-//! The partition restarts with the proposer's complete replica, or empty. So a former owner or a learner that has one
-//! proposes first. It cannot prove that it has every write, and reports a loss too.
+//! The partition restarts with the proposer's complete copy, or empty, so a [`search`](super::search) chooses the
+//! proposer. That node cannot prove that it has every write, and always reports a loss.
 
-use std::time::Duration;
-
-use super::{Change, Decided, RETRY_INTERVAL, StrongContext, StrongReplica, TAKEOVER_STAGGER};
+use super::search::{LogEnd, SearchMessage};
+use super::{Change, Decided, RETRY_INTERVAL, StrongContext, StrongReplica};
 use crate::cache::error::CacheError;
 use crate::cache::replica::{CacheEvent, ReplicaEffect};
 use crate::cache::version::Epoch;
+use crate::types::Peer;
 
 impl StrongReplica {
-    /// Proposes to restart the partition on this node, if no owner is available. Otherwise does nothing.
+    /// Begins to restart the partition, if no owner is available. Otherwise does nothing.
     ///
     /// # Errors
     /// [`CacheError::NoQuorum`] or [`CacheError::NoConsensus`] if the group cannot decide now. A later decision
@@ -25,10 +24,59 @@ impl StrongReplica {
         if !ctx.consensus.can_decide() {
             return Err(ctx.consensus.refusal());
         }
-        if !self.has_available_owner(ctx) {
-            self.propose_restart(ctx);
+        if self.may_restart(ctx) {
+            self.is_loss_accepted = true;
+            self.reconcile(ctx);
         }
         Ok(())
+    }
+
+    /// Takes the next step of the search, and proposes the restart if no peer has a better copy.
+    fn seek_restart(&mut self, ctx: StrongContext<'_>) {
+        let Some(config) = &self.config else { return };
+        let counter = config.epoch.counter;
+        let own = self.log_end();
+        let search = self.search.get_or_insert_default();
+        let awaited: Vec<&Peer> = search.awaited(ctx.base).collect();
+        if !awaited.is_empty() {
+            for peer in awaited {
+                self.send_search(peer, SearchMessage::Ask { counter, restart: false });
+            }
+        } else if let Some(peer) = search.best_peer(own, ctx.base) {
+            self.send_search(peer, SearchMessage::Ask { counter, restart: true });
+        } else {
+            self.propose_restart(ctx);
+        }
+    }
+
+    pub(crate) fn handle_search(&mut self, from: &Peer, message: SearchMessage, ctx: StrongContext<'_>) {
+        let current = self.config.as_ref().map(|config| config.epoch.counter);
+        match message {
+            SearchMessage::Ask { counter, restart } => {
+                let end = self.log_end();
+                self.send_search(from, SearchMessage::Answer { counter, end });
+                if restart && current == Some(counter) && end.is_some() && self.may_restart(ctx) {
+                    self.propose_restart(ctx);
+                }
+            }
+            SearchMessage::Answer { counter, end } => {
+                if current == Some(counter)
+                    && let Some(search) = &mut self.search
+                    && search.record(from, end, ctx.base)
+                {
+                    self.reconcile(ctx);
+                }
+            }
+        }
+    }
+
+    fn send_search(&mut self, to: &Peer, message: SearchMessage) {
+        self.effects.push_back(ReplicaEffect::SendSearch { to: to.clone(), message });
+    }
+
+    fn log_end(&self) -> Option<LogEnd> {
+        let data = self.data.as_ref().filter(|data| data.whole)?;
+        Some(LogEnd { counter: data.last_epoch_counter().unwrap_or(0), seq: data.end() })
     }
 
     fn propose_restart(&mut self, ctx: StrongContext<'_>) {
@@ -38,11 +86,11 @@ impl StrongReplica {
         let creation = Decided { epoch, owners: vec![ctx.base.me.clone()], born: counter };
         self.creation = Some(creation.clone());
         self.propose(creation, ctx);
-        self.reconcile_at = Some(ctx.base.now + RETRY_INTERVAL);
+        self.reconcile_at.get_or_insert(ctx.base.now + RETRY_INTERVAL);
     }
 
     /// Restarts or stalls a partition that has no owner with data in the view. Returns true if a retry is needed.
-    pub(super) fn consider_restart(&mut self, restartable_since: Duration, ctx: StrongContext<'_>) -> bool {
+    pub(super) fn consider_restart(&mut self, ctx: StrongContext<'_>) -> bool {
         let Some(config) = &self.config else { return false };
         let members = ctx.base.members;
         let ended_with_group = config.is_inherited()
@@ -52,32 +100,41 @@ impl StrongReplica {
             return false;
         }
         let is_first = config.has(ctx.base.me) || self.wanted.first() == Some(ctx.base.me);
-        let is_candidate = is_first || self.has_complete_replica();
-        if is_candidate && ctx.consensus.can_decide() {
-            self.restartable_since = Some(restartable_since);
-            if self.has_complete_replica() || ctx.base.now >= restartable_since + TAKEOVER_STAGGER {
-                self.propose_restart(ctx);
-            }
+        if is_first && ctx.consensus.can_decide() {
+            self.seek_restart(ctx);
         }
-        is_candidate
+        is_first
     }
 
-    /// Withdraws an undecided restart if an owner is back or the group cannot decide: by the time it can
-    /// again, after a split, the owners may be back too. Returns true if the proposal is still pending.
+    /// Continues an operator's restart. Withdraws any undecided one if an owner is back or the group cannot decide: by
+    /// the time it can again, after a split, the owners may be back too. Returns true if a restart is still pending.
     pub(super) fn reconsider_loss(&mut self, ctx: StrongContext<'_>) -> bool {
         let is_loss = |proposal: &&Change| {
             proposal.expect.is_some() && proposal.config.born == proposal.config.epoch.counter
         };
-        let Some(proposal) = ctx.consensus.wish(self.id).filter(is_loss) else { return false };
-        if ctx.consensus.can_decide() && !self.has_available_owner(ctx) {
-            return true;
+        let proposal = ctx.consensus.wish(self.id).filter(is_loss);
+        if !self.may_restart(ctx) {
+            self.end_search();
+            self.effects.extend(proposal.cloned().map(ReplicaEffect::Withdraw));
+            return false;
         }
-        self.effects.push_back(ReplicaEffect::Withdraw(proposal.clone()));
-        false
+        if self.is_loss_accepted {
+            self.seek_restart(ctx);
+        }
+        self.is_loss_accepted || proposal.is_some()
+    }
+
+    pub(super) fn end_search(&mut self) {
+        self.search = None;
+        self.is_loss_accepted = false;
+    }
+
+    fn may_restart(&self, ctx: StrongContext<'_>) -> bool {
+        self.config.is_some() && !self.has_available_owner(ctx) && ctx.consensus.can_decide()
     }
 
     /// Returns true if another owner is in the view, or this node is an owner with a complete replica.
-    fn has_available_owner(&self, ctx: StrongContext<'_>) -> bool {
+    pub(super) fn has_available_owner(&self, ctx: StrongContext<'_>) -> bool {
         let Some(config) = &self.config else { return false };
         config.owners.iter().any(|owner| {
             if owner == ctx.base.me {

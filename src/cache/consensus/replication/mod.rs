@@ -57,6 +57,7 @@ mod follower;
 mod loss;
 mod message;
 mod primary;
+mod search;
 #[cfg(test)]
 mod tests;
 mod upkeep;
@@ -65,6 +66,8 @@ use data::ReplicaData;
 use follower::{FollowerState, RefusedOpen};
 pub use message::CopyMessage;
 use primary::PrimaryState;
+use search::Search;
+pub(crate) use search::SearchMessage;
 
 /// The delay before a pending step, such as a takeover or a change of owners, is evaluated again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -107,8 +110,10 @@ pub(crate) struct StrongReplica {
     gone_since: Option<Duration>,
     /// The time since which a working group could have made this draining node an owner, at a lost primary's request.
     awaited_since: Option<Duration>,
-    /// The time since which this node could have proposed a restart, without interruption.
-    restartable_since: Option<Duration>,
+    /// Present while this node wants to restart the partition.
+    search: Option<Search>,
+    /// True while an operator's `accept_loss` on this node is pending.
+    is_loss_accepted: bool,
     reconcile_at: Option<Duration>,
     last_stream: u64,
     /// The followers and stream IDs that this node had when it last stopped leading.
@@ -137,7 +142,8 @@ impl StrongReplica {
             creation: None,
             gone_since: None,
             awaited_since: None,
-            restartable_since: None,
+            search: None,
+            is_loss_accepted: false,
             reconcile_at: None,
             last_stream: 0,
             abandoned_streams: Vec::new(),
@@ -340,6 +346,7 @@ impl StrongReplica {
             before: Vec::new(),
         });
         self.config = Some(config);
+        self.end_search();
         self.gone_since = None;
         if self.follow.as_ref().is_some_and(|follow| follow.primary != primary) {
             self.follow = None;
@@ -358,14 +365,13 @@ impl StrongReplica {
     /// Takes the next step for this node's role, and arms the retry timer if anything remains pending.
     fn reconcile(&mut self, ctx: StrongContext<'_>) {
         let waits = self.reconsider_loss(ctx);
-        let restartable_since = self.restartable_since.take().unwrap_or(ctx.base.now);
         let unsettled = match &self.config {
             None => self.consider_creation(ctx),
             Some(config) if config.epoch.primary == *ctx.base.me && self.lead.is_some() => {
                 self.reconfigure(ctx)
             }
             Some(config) if config.epoch.primary == *ctx.base.me => self.hand_over_without_data(ctx),
-            Some(_) => self.consider_takeover(restartable_since, ctx),
+            Some(_) => self.consider_takeover(ctx),
         };
         let delays_drain = self.drop_unneeded_data(ctx);
         self.report_state(ctx);
@@ -427,7 +433,7 @@ impl StrongReplica {
 
     /// Proposes this node as primary if the takeover rule of the [module](self) allows it. Returns true if a
     /// retry is needed.
-    fn consider_takeover(&mut self, restartable_since: Duration, ctx: StrongContext<'_>) -> bool {
+    fn consider_takeover(&mut self, ctx: StrongContext<'_>) -> bool {
         let me = ctx.base.me;
         let live = &ctx.base.members.live;
         let now = ctx.base.now;
@@ -445,7 +451,7 @@ impl StrongReplica {
         let living: Vec<_> = config.owners.iter().filter(|owner| live.contains(*owner)).collect();
         let whole = self.has_complete_replica();
         if living.iter().all(|owner| *owner == me && !whole) {
-            return self.consider_restart(restartable_since, ctx);
+            return self.consider_restart(ctx);
         }
         let Some(rank) = living.iter().position(|owner| *owner == me) else { return false };
         let mut is_bound_by_lease = ctx.leases.granted_until(primary).is_some_and(|until| now <= until);
@@ -476,7 +482,7 @@ impl StrongReplica {
 
     /// Drops the data if this node is not an owner, follows no stream, and is not wanted by the ring. It waits while
     /// the primary is unreachable, because the group may have made it an owner at that primary's last request. A
-    /// draining node waits only for that decision, or for its own restart of the partition.
+    /// draining node waits only for that decision, unless no owner is left and its copy may be the last.
     /// Returns true if a retry is needed.
     fn drop_unneeded_data(&mut self, ctx: StrongContext<'_>) -> bool {
         let me = ctx.base.me;
@@ -488,7 +494,7 @@ impl StrongReplica {
             return false;
         }
         let is_draining = members.draining.contains(me);
-        let awaits_decision = self.gone_since.is_some() && self.restartable_since.is_none();
+        let awaits_decision = self.gone_since.is_some() && self.has_available_owner(ctx);
         if is_draining && awaits_decision && ctx.consensus.is_working() {
             self.awaited_since = Some(awaited_since);
         }

@@ -13,6 +13,7 @@ use crate::cache::replica::{Budget, Participants, Rules};
 use crate::cache::store::{SnapshotHeader, Write};
 use crate::cache::tests::network::{Adapter, Network};
 use crate::cache::version::MAX_LINEAGE;
+use crate::transport::Lane;
 use crate::types::{Incarnation, NodeId};
 use crate::{pattern, record};
 
@@ -43,12 +44,21 @@ struct Replicas {
     written: Vec<(u64, Result<Reply, CacheError>)>,
 }
 
+#[derive(Clone, Debug)]
+enum Message {
+    Copy(CopyMessage),
+    Search(SearchMessage),
+}
+
 impl Adapter for Replicas {
     type Node = StrongReplica;
-    type Message = CopyMessage;
+    type Message = Message;
 
-    fn deliver(net: &mut Net, from: &Peer, to: &Peer, message: CopyMessage) {
-        net.with_peer(to, |copy, ctx| copy.handle_message(from, message, ctx));
+    fn deliver(net: &mut Net, from: &Peer, to: &Peer, message: Message) {
+        net.with_peer(to, |copy, ctx| match message {
+            Message::Copy(message) => copy.handle_message(from, message, ctx),
+            Message::Search(message) => copy.handle_search(from, message, ctx),
+        });
         net.announce_decisions();
     }
 
@@ -121,7 +131,10 @@ impl Net {
         while let Some(effect) = copy.poll_effect() {
             match effect {
                 ReplicaEffect::SendStrong { to, lane, message } if members.up.contains(&to) => {
-                    sends.push((to, lane, message))
+                    sends.push((to, lane, Message::Copy(message)))
+                }
+                ReplicaEffect::SendSearch { to, message } if members.up.contains(&to) => {
+                    sends.push((to, Lane::Control, Message::Search(message)))
                 }
                 ReplicaEffect::Propose(change) if shared.stuck => {
                     group.proposals.insert(id(), Proposal { change, retry_at: Duration::MAX });
@@ -132,6 +145,7 @@ impl Net {
                 ReplicaEffect::Send { .. }
                 | ReplicaEffect::SendPurged { .. }
                 | ReplicaEffect::SendStrong { .. }
+                | ReplicaEffect::SendSearch { .. }
                 | ReplicaEffect::Event(_)
                 | ReplicaEffect::Changed => {}
             }
@@ -337,6 +351,61 @@ fn a_restart_keeps_the_writes_of_a_former_owner_and_reports_later_ones_lost() {
     assert!(net.copy(1).serving().is_some());
     assert_eq!(net.copy(1).store().len(), 1);
     assert_eq!([kept, lost].map(|write| net.copy(1).covers(&write)), [Coverage::Yes, Coverage::Lost]);
+}
+
+/// Node 0 has dropped node 2 after one write and node 1 after two, and is then lost. Node 3 has no copy.
+fn two_former_owners() -> Net {
+    let mut net = Net::new(4, 3, CacheConfig::new("c"));
+    for (key, view) in [(1, &[0, 1][..]), (2, &[0])] {
+        net.write(key, &put(key as i64)).unwrap();
+        net.set_view(0, view);
+        net.wait(1000);
+    }
+    (1..4).for_each(|node| net.set_view(node, &[1, 2, 3]));
+    net
+}
+
+// Catches: a restart with the caller's copy, or with the first one that is proposed
+#[test]
+fn a_restart_uses_the_most_advanced_copy_whichever_node_asks() {
+    for caller in 1..4 {
+        let mut net = two_former_owners();
+        net.with(caller, StrongReplica::accept_loss).unwrap();
+        net.wait(1000);
+        assert!(net.copy(1).serving().is_some(), "asked on {caller}");
+        assert_eq!([1, 2].map(|node| net.copy(node).store().len()), [2, 2]);
+    }
+}
+
+// Catches: overtaking a slow node, which discards its copy; waiting for one that has left or runs an older release
+#[test]
+fn a_restart_waits_for_each_peer_that_can_answer() {
+    let resumes: fn(&mut Net) = |net| net.lose = None;
+    let leaves: fn(&mut Net) = |net| net.set_view(3, &[2, 3]);
+    let is_older: fn(&mut Net) = |net| net.members.get_mut(&peer(3)).unwrap().unsearchable.push(peer(1));
+    for (event, records) in [(resumes, 2), (leaves, 1), (is_older, 1)] {
+        let mut net = two_former_owners();
+        net.freeze(1);
+        net.with(3, StrongReplica::accept_loss).unwrap();
+        net.wait(3000);
+        assert_eq!(net.group.config(id()).unwrap().owners, [peer(0)]);
+        event(&mut net);
+        net.wait(1000);
+        assert!(net.copy(2).is_active());
+        assert_eq!(net.copy(2).store().len(), records);
+    }
+}
+
+// Catches: a search that outlives the return of an owner, and restarts the partition at the next split
+#[test]
+fn an_owner_that_returns_ends_the_search() {
+    let mut net = two_former_owners();
+    net.freeze(1);
+    net.with(3, StrongReplica::accept_loss).unwrap();
+    net.set_view(3, &[0, 1, 2, 3]);
+    net.set_view(3, &[2, 3]);
+    net.wait(3000);
+    assert_eq!(net.group.config(id()).unwrap().owners, [peer(0)]);
 }
 
 // Catches: purging tombstones only on writes, which a partition full of tombstones refuses

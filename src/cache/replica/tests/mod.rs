@@ -157,7 +157,10 @@ impl Net {
                 ReplicaEffect::Event(CacheEvent::Discarded { .. }) => self.discarded += 1,
                 ReplicaEffect::SendPurged { .. } | ReplicaEffect::Event(_) | ReplicaEffect::Changed => {}
                 #[cfg(feature = "consensus")]
-                ReplicaEffect::SendStrong { .. } | ReplicaEffect::Propose(_) | ReplicaEffect::Withdraw(_) => {
+                ReplicaEffect::SendStrong { .. }
+                | ReplicaEffect::SendSearch { .. }
+                | ReplicaEffect::Propose(_)
+                | ReplicaEffect::Withdraw(_) => {
                     unreachable!("an effect of a `Strong` replica")
                 }
             }
