@@ -446,6 +446,50 @@ async fn a_former_owner_with_the_last_copy_drains_only_after_the_restart() {
     assert_eq!(count_readable(&all[2], 20, "v").await, 20);
 }
 
+/// Returns three voters with 40 records, and a fourth node that has been cut off from them for 10 s.
+async fn with_a_learner_cut_off(config: &CacheConfig) -> (Network, Vec<Muster>, Vec<Cache>) {
+    let (network, mut nodes, mut all) = three_nodes(config).await;
+    network.rule("*", "*", Fault::Delay(Duration::from_millis(1)..Duration::from_millis(2)));
+    nodes.push(start(&network, "d").await);
+    all.push(open(&nodes[3], config).await);
+    settle(&nodes).await;
+    placed(&all).await;
+    fill(&all[0], 40, "v").await;
+    for voter in ["a", "b", "c"] {
+        network.cut("d", voter);
+    }
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    (network, nodes, all)
+}
+
+// Catches: a learner that still knows its leader, and keeps a restart pending until the heal
+#[tokio::test(start_paused = true)]
+async fn accept_loss_fails_on_a_learner_that_is_cut_off() {
+    let (network, nodes, all) = with_a_learner_cut_off(&strong().partitions(4)).await;
+    assert_eq!(all[3].accept_all_losses(), Err(CacheError::NoQuorum { got: 0, need: 2 }));
+    network.heal_all();
+    settled(&nodes, &all).await;
+    assert_eq!(count_readable(&all[3], 40, "v").await, 40);
+}
+
+// Catches: a primary of the old group that overwrites the new group's, because its epoch is higher; a missing report
+#[tokio::test(start_paused = true)]
+async fn a_node_that_returns_after_all_others_have_restarted_reports_every_partition_lost() {
+    let config = strong().partitions(4);
+    let (network, mut nodes, mut all) = with_a_learner_cut_off(&config).await;
+    let (node, cache) = (nodes.remove(3), all.remove(3));
+    restart(&network, &["a", "b", "c"], &config, (&mut nodes, &mut all)).await;
+    placed(&all).await;
+    fill(&all[0], 20, "w").await;
+    network.heal_all();
+    nodes.push(node);
+    all.push(cache);
+    settle(&nodes).await;
+    placed(&all).await;
+    assert_eq!(losses(&all), 4);
+    assert_eq!(count_readable(&all[3], 20, "w").await, 20);
+}
+
 /// The delay of every packet. It widens the windows, which last a few round trips.
 const LATENCY: Duration = Duration::from_millis(20);
 

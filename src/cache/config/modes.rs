@@ -50,7 +50,8 @@ impl Table {
 /// `expected_nodes` nodes are connected and none knows of an existing group. Until then, operations fail with
 /// `NotActive` or `NoQuorum`. A second group can form only among `expected_nodes` nodes that are cut off from the rest,
 /// and only if each of them is new, has restarted, has outlived all the voters that it knows, or was cut off before any
-/// of the nodes on the other side joined.
+/// of the nodes on the other side joined. It starts empty. A node that later joins it from a group that has lost its
+/// voters discards its replicas, and reports `DataLoss` for every partition.
 ///
 /// **Voters.** The group has `2 * replicas - 1` voters, so it tolerates as many crashes as the data does. A failed
 /// voter is replaced by another node, and readiness waits for that. A draining voter gives up its vote before its drain
@@ -68,7 +69,7 @@ impl Table {
 /// **Recovery.** A group that has lost half of its voters can decide nothing more. Partitions with all of their owners
 /// keep serving, and the others stall. The nodes replace the group by themselves once both of these hold:
 ///
-/// * Every node that was in the group is connected, has restarted or has shut down. That includes the nodes without a
+/// * Every node that is still in the group is connected, has restarted or has shut down. That includes the nodes without a
 ///   vote, unless all voters are gone: an absent one may have become a voter and may still be serving.
 /// * `expected_nodes` nodes are connected.
 ///
@@ -97,10 +98,13 @@ impl Table {
 /// and repeat the call if needed. A `loss_policy` of `Majority` or `AnySide` does the same by itself, and so gives up
 /// linearizability for a partition whose owners are all across a long split. The heal then discards their replicas.
 ///
-/// A partition restarts with the most advanced complete copy that a connected node has as a former or future owner, or
-/// empty. That copy may lack the latest writes and deletes, so `DataLoss` is emitted either way. The restart waits until
-/// that node, too, reaches the Raft leader and none of the owners. A node with a copy cannot finish a drain while the
-/// partition stalls. Nodes of release 0.1.3 or older are not asked for their copies.
+/// **A restart** uses the most advanced complete copy of a former or future owner, or starts empty. That copy may lack
+/// the latest writes and deletes, so `DataLoss` is emitted either way. The node that begins the restart asks the peers
+/// that it is connected to, except those of release 0.1.3 or older. It waits until the chosen one, too, reaches the Raft
+/// leader and none of the owners. A node with a copy cannot finish a drain while the partition stalls.
+///
+/// A copy that returns after the restart is discarded, because its records would contradict the reads and atomic
+/// operations since then. So reconnect the absent nodes before you call `accept_loss`.
 ///
 /// An atomic operation waits until the partition's earlier writes are committed, so a partition executes one per round
 /// trip.

@@ -94,10 +94,6 @@ impl Consensus {
         self.recovery.replaced || has_left_established
     }
 
-    pub(super) fn is_founder(&self) -> bool {
-        self.group.as_ref().is_some_and(|group| group.founders.contains(&self.me))
-    }
-
     /// Returns the peers that this node's established group lacks the voters to admit, each with that group.
     pub(crate) fn unadmitted_peers(&self) -> Vec<(&Peer, &GroupId)> {
         let Some(group) = self.established() else { return Vec::new() };
@@ -111,9 +107,9 @@ impl Consensus {
     }
 
     /// Notes that a group exists which cannot admit this node. If this node outlives all its members, it then reports
-    /// the loss instead of taking the next group for the cache's first.
-    pub(crate) fn handle_stalled_group(&mut self, group: GroupId) {
-        self.recovery.established.get_or_insert(group);
+    /// the loss instead of taking the next group for the cache's first. Returns false if it knows another group.
+    pub(crate) fn handle_stalled_group(&mut self, group: &GroupId) -> bool {
+        self.recovery.established.get_or_insert_with(|| group.clone()) == group
     }
 
     /// Records a founder's configs, for a group that this node may found.

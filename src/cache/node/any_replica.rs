@@ -265,6 +265,15 @@ impl Replica {
         }
     }
 
+    #[cfg(feature = "consensus")]
+    pub(super) fn handle_stalled_member(&mut self, member: &Peer, context: InputContext<'_>) {
+        if let Replica::Strong(replica) = self
+            && let Some(ctx) = context.strong()
+        {
+            replica.handle_stalled_member(member, ctx);
+        }
+    }
+
     pub(super) fn handle_timeout(&mut self, context: InputContext<'_>) {
         input!(self, context, replica, ctx => replica.handle_timeout(ctx));
     }

@@ -574,7 +574,13 @@ impl CacheNode {
     fn handle_loss(&mut self, from: &Peer, message: strong::LossMessage, now: Duration) {
         let Some((strong, _)) = self.shared.strong_mut() else { return };
         match message {
-            strong::LossMessage::StalledGroup(group) => strong.handle_stalled_group(group),
+            strong::LossMessage::StalledGroup(group) => {
+                if strong.handle_stalled_group(&group) {
+                    self.shared.with_each_replica(now, |replica, context| {
+                        replica.handle_stalled_member(from, context)
+                    });
+                }
+            }
             strong::LossMessage::Search(partition, message) => {
                 if let Some(index) = self.shared.replicas.index_of(partition) {
                     self.shared.with_replica(index, now, |replica, context| {

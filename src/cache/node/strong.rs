@@ -309,8 +309,9 @@ impl Strong {
         self.consensus.handle_defunct(notice, now);
     }
 
-    pub(super) fn handle_stalled_group(&mut self, group: GroupId) {
-        self.consensus.handle_stalled_group(group);
+    /// Returns `false` if this node knows another group.
+    pub(super) fn handle_stalled_group(&mut self, group: &GroupId) -> bool {
+        self.consensus.handle_stalled_group(group)
     }
 
     pub(super) fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {

@@ -3,6 +3,9 @@
 //! A follower accepts messages from one stream, identified by its primary and its ID. Adopting a config with
 //! another primary ends that stream, which fences the old primary. As with Raft's log matching, the follower
 //! acknowledges and applies only the prefix of its log that is known to match the primary's.
+//!
+//! An `Open` does not name its Raft group, and the epochs of two groups cannot be compared. So a replica takes a newer
+//! config from a stream only if the sender is an owner of the current one. Any other stream waits for the group's log.
 
 use std::sync::Arc;
 
@@ -24,12 +27,11 @@ pub(super) struct FollowerState {
     verified: Option<u64>,
 }
 
-/// An `Open` that this replica has refused as outdated.
+/// An `Open` that this replica has not answered. Its sender does not repeat it.
 #[derive(Debug)]
 pub(super) struct RefusedOpen {
-    pub(super) from: Peer,
     pub(super) stream: u64,
-    pub(super) config: Decided,
+    config: Decided,
 }
 
 impl StrongReplica {
@@ -41,15 +43,51 @@ impl StrongReplica {
         self.effects.push_back(ReplicaEffect::SendStrong { to: to.clone(), lane: Lane::Control, message });
     }
 
+    /// Handles an `Open`. One from outside the current owners waits; see the [module](self).
+    pub(super) fn handle_open(&mut self, from: &Peer, stream: u64, config: Decided, ctx: StrongContext<'_>) {
+        if self.config.as_ref().is_some_and(|known| known.has(from)) {
+            self.follow_stream(from, stream, config, ctx);
+        } else {
+            self.refused_opens.insert(from.clone(), RefusedOpen { stream, config });
+        }
+    }
+
+    /// Returns the epoch counter of the current config, or 0.
+    pub(super) fn counter(&self) -> u64 {
+        self.config.as_ref().map_or(0, |config| config.epoch.counter)
+    }
+
+    /// Follows the current primary's waiting stream, if the log has reached its config since the counter `after`.
+    pub(super) fn follow_confirmed_stream(&mut self, after: u64, ctx: StrongContext<'_>) {
+        let Some(epoch) = self.config.as_ref().map(|config| config.epoch.clone()) else { return };
+        let Some(open) = self.refused_opens.get(&epoch.primary) else { return };
+        if open.config.epoch.counter <= epoch.counter {
+            self.follow_waiting_stream(&epoch.primary, after, ctx);
+        }
+    }
+
+    /// Follows the waiting stream of a primary that is known to be in this node's group, which cannot send its log.
+    pub(crate) fn handle_stalled_member(&mut self, member: &Peer, ctx: StrongContext<'_>) {
+        self.follow_waiting_stream(member, self.counter(), ctx);
+    }
+
+    /// Follows a waiting stream whose counter is above `after`. Any other was refused as outdated, and may have had
+    /// further messages since.
+    fn follow_waiting_stream(&mut self, from: &Peer, after: u64, ctx: StrongContext<'_>) {
+        if let Some(open) = self.refused_opens.get(from).filter(|open| open.config.epoch.counter > after) {
+            self.follow_stream(from, open.stream, open.config.clone(), ctx);
+        }
+    }
+
     /// Follows the stream that a primary opens, and replies with this replica's position. Refuses the stream if another
     /// primary has taken over since.
-    pub(super) fn handle_open(&mut self, from: &Peer, stream: u64, config: Decided, ctx: StrongContext<'_>) {
+    fn follow_stream(&mut self, from: &Peer, stream: u64, config: Decided, ctx: StrongContext<'_>) {
         // An older config is acceptable if its primary is still the primary: the stream continues across that
-        // primary's configs.
+        // primary's configs. Another primary with the same counter belongs to another group.
         let is_superseded = self
             .config
             .as_ref()
-            .is_some_and(|known| known.epoch.counter > config.epoch.counter && known.epoch.primary != *from);
+            .is_some_and(|known| known.epoch.counter >= config.epoch.counter && known.epoch.primary != *from);
         if config.epoch.primary != *from || *from == *ctx.base.me {
             return;
         }
@@ -60,10 +98,10 @@ impl StrongReplica {
             self.data.as_ref().filter(|data| data.whole).and_then(|data| data.last_epoch_counter());
         if is_superseded || last_epoch_counter.is_some_and(|last| last > config.epoch.counter) {
             // A deposed primary will learn the decision from the group.
-            self.refused_open = Some(RefusedOpen { from: from.clone(), stream, config });
+            self.refused_opens.insert(from.clone(), RefusedOpen { stream, config });
             return;
         }
-        self.refused_open = None;
+        self.refused_opens.remove(from);
         self.adopt(config, ctx);
         self.follow = Some(FollowerState { primary: from.clone(), stream, verified: None });
         let whole = self.data.as_ref().filter(|data| data.whole);

@@ -21,7 +21,7 @@ impl StrongReplica {
     /// [`CacheError::NoQuorum`] or [`CacheError::NoConsensus`] if the group cannot decide now. A later decision
     /// could discard the data of owners that have returned by then.
     pub(crate) fn accept_loss(&mut self, ctx: StrongContext<'_>) -> Result<(), CacheError> {
-        if !ctx.consensus.can_decide() {
+        if !ctx.consensus.is_working() {
             return Err(ctx.consensus.refusal());
         }
         if self.may_restart(ctx) {
@@ -33,8 +33,7 @@ impl StrongReplica {
 
     /// Takes the next step of the search, and proposes the restart if no peer has a better copy.
     fn seek_restart(&mut self, ctx: StrongContext<'_>) {
-        let Some(config) = &self.config else { return };
-        let counter = config.epoch.counter;
+        let counter = self.counter();
         let own = self.log_end();
         let search = self.search.get_or_insert_default();
         let awaited: Vec<&Peer> = search.awaited(ctx.base).collect();
@@ -50,17 +49,16 @@ impl StrongReplica {
     }
 
     pub(crate) fn handle_search(&mut self, from: &Peer, message: SearchMessage, ctx: StrongContext<'_>) {
-        let current = self.config.as_ref().map(|config| config.epoch.counter);
         match message {
             SearchMessage::Ask { counter, restart } => {
                 let end = self.log_end();
                 self.send_search(from, SearchMessage::Answer { counter, end });
-                if restart && current == Some(counter) && end.is_some() && self.may_restart(ctx) {
+                if restart && counter == self.counter() && end.is_some() && self.may_restart(ctx) {
                     self.propose_restart(ctx);
                 }
             }
             SearchMessage::Answer { counter, end } => {
-                if current == Some(counter)
+                if counter == self.counter()
                     && let Some(search) = &mut self.search
                     && search.record(from, end, ctx.base)
                 {
@@ -100,7 +98,7 @@ impl StrongReplica {
             return false;
         }
         let is_first = config.has(ctx.base.me) || self.wanted.first() == Some(ctx.base.me);
-        if is_first && ctx.consensus.can_decide() {
+        if is_first && ctx.consensus.is_working() {
             self.seek_restart(ctx);
         }
         is_first
@@ -130,7 +128,7 @@ impl StrongReplica {
     }
 
     fn may_restart(&self, ctx: StrongContext<'_>) -> bool {
-        self.config.is_some() && !self.has_available_owner(ctx) && ctx.consensus.can_decide()
+        self.config.is_some() && !self.has_available_owner(ctx) && ctx.consensus.is_working()
     }
 
     /// Returns true if another owner is in the view, or this node is an owner with a complete replica.
@@ -170,18 +168,15 @@ impl StrongReplica {
     /// The group's founders may never have received the earlier group's log. A partition that none of them knew may
     /// then have had data, and is reported as lost.
     pub(crate) fn handle_new_group(&mut self, ctx: StrongContext<'_>) {
-        let is_current = |own: &Decided| match ctx.consensus.config(self.id) {
-            Some(decided) => {
-                (decided.generation() > 0 && decided.generation() >= own.generation())
-                    || decided.has(ctx.base.me)
-                    || self.follow.as_ref().is_some_and(|follow| follow.primary == decided.epoch.primary)
-            }
-            None => ctx.consensus.is_founder() && self.follow.is_some(),
+        let is_current = |own: &Decided| {
+            let Some(decided) = ctx.consensus.config(self.id) else { return false };
+            (decided.generation() > 0 && decided.generation() >= own.generation())
+                || decided.has(ctx.base.me)
+                || self.follow.as_ref().is_some_and(|follow| follow.primary == decided.epoch.primary)
         };
         let is_void = !self.config.as_ref().is_none_or(is_current);
         let is_inherited = ctx.consensus.config(self.id).is_some_and(|decided| decided.generation() > 0);
-        let is_forgotten = self.config.is_none() && !is_inherited;
-        if is_forgotten || (is_void && self.is_active()) {
+        if !is_inherited || (is_void && self.is_active()) {
             let event = CacheEvent::DataLoss { partition: self.id, missing: Vec::new(), records: 0 };
             self.effects.push_back(ReplicaEffect::Event(event));
         }
@@ -195,8 +190,6 @@ impl StrongReplica {
             self.effects.push_back(ReplicaEffect::Changed);
         }
         self.handle_decided(ctx);
-        if let Some(open) = self.refused_open.take() {
-            self.handle_open(&open.from, open.stream, open.config, ctx);
-        }
+        self.follow_confirmed_stream(0, ctx);
     }
 }

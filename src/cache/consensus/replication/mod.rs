@@ -38,7 +38,7 @@
 //! Two primaries can never both commit, so nothing is merged after a split. A side that lacks an owner, and
 //! cannot get a new config decided, commits nothing.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::lease::Leases;
@@ -101,9 +101,9 @@ pub(crate) struct StrongReplica {
     data_born: u64,
     lead: Option<Box<PrimaryState>>,
     follow: Option<FollowerState>,
-    /// The last `Open` that was refused as outdated. It is valid after all if this node's config belongs to a
-    /// group that has been replaced.
-    refused_open: Option<RefusedOpen>,
+    /// Each peer's last `Open`, if it was refused. It is valid after all if the group confirms it, or if this node's
+    /// config belongs to a group that has been replaced.
+    refused_opens: BTreeMap<Peer, RefusedOpen>,
     /// The config with which this node has proposed to create or restart the partition.
     creation: Option<Decided>,
     /// When this node first saw the primary missing from its view.
@@ -138,7 +138,7 @@ impl StrongReplica {
             data_born: 0,
             lead: None,
             follow: None,
-            refused_open: None,
+            refused_opens: BTreeMap::new(),
             creation: None,
             gone_since: None,
             awaited_since: None,
@@ -261,7 +261,7 @@ impl StrongReplica {
         if let Some(lead) = &mut self.lead {
             lead.streams.remove(peer);
         }
-        self.refused_open.take_if(|open| open.from == *peer);
+        self.refused_opens.remove(peer);
         if self.follow.as_ref().is_some_and(|follow| follow.primary == *peer) {
             self.follow = None;
         }
@@ -272,7 +272,9 @@ impl StrongReplica {
     pub(crate) fn handle_decided(&mut self, ctx: StrongContext<'_>) {
         if let Some(config) = ctx.consensus.config(self.id) {
             let config = config.clone();
+            let before = self.counter();
             self.adopt(config, ctx);
+            self.follow_confirmed_stream(before, ctx);
         }
         self.reconcile(ctx);
     }
@@ -296,6 +298,7 @@ impl StrongReplica {
                 self.handle_append(from, stream, after, entries, commit, ctx);
             }
             CopyMessage::Drop { stream } => {
+                self.refused_opens.retain(|peer, open| peer != from || open.stream != stream);
                 if self.follows(from, stream) {
                     self.follow = None;
                     self.reconcile(ctx);

@@ -408,6 +408,26 @@ fn an_owner_that_returns_ends_the_search() {
     assert_eq!(net.group.config(id()).unwrap().owners, [peer(0)]);
 }
 
+// Catches: following the primary of a second group, whose epoch happens to be as high
+#[test]
+fn a_stream_from_outside_the_owners_waits_for_the_decision() {
+    let mut net = Net::new(3, 2, CacheConfig::new("c"));
+    let current = net.group.config(id()).unwrap().epoch.clone();
+    let config = |born| Decided { epoch: Epoch::new(born, peer(2)), owners: vec![peer(2)], born };
+    for counter in [current.counter, current.counter + 1] {
+        let open = CopyMessage::Open { stream: 9, config: config(counter) };
+        net.with(0, |copy, ctx| copy.handle_message(&peer(2), open, ctx));
+        assert!(!net.copy(0).follows(&peer(2), 9));
+        assert_eq!(net.copy(0).serving(), Some(&current));
+    }
+    let config = config(current.counter + 1);
+    net.adapter
+        .group
+        .propose(Change { partition: id(), expect: Some(current), by: peer(2), config }, net.now);
+    net.with(0, StrongReplica::handle_decided);
+    assert!(net.copy(0).follows(&peer(2), 9));
+}
+
 // Catches: purging tombstones only on writes, which a partition full of tombstones refuses
 #[test]
 fn tombstones_expire() {
