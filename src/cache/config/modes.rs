@@ -69,8 +69,8 @@ impl Table {
 /// **Recovery.** A group that has lost half of its voters can decide nothing more. Partitions with all of their owners
 /// keep serving, and the others stall. The nodes replace the group by themselves once both of these hold:
 ///
-/// * Every node that is still in the group is connected, has restarted or has shut down. That includes the nodes without a
-///   vote, unless all voters are gone: an absent one may have become a voter and may still be serving.
+/// * Every node that is still in the group is connected, has restarted or has shut down. That includes the nodes
+///   without a vote, unless all voters are gone: an absent one may have become a voter and may still be serving.
 /// * `expected_nodes` nodes are connected.
 ///
 /// Whatever the loss policy, each partition then continues with its surviving owners, or restarts if it has none.
@@ -100,8 +100,8 @@ impl Table {
 ///
 /// **A restart** uses the most advanced complete copy of a former or future owner, or starts empty. That copy may lack
 /// the latest writes and deletes, so `DataLoss` is emitted either way. The node that begins the restart asks the peers
-/// that it is connected to, except those of release 0.1.3 or older. It waits until the chosen one, too, reaches the Raft
-/// leader and none of the owners. A node with a copy cannot finish a drain while the partition stalls.
+/// that it is connected to, except those of release 0.1.3 or older. It waits until the chosen one, too, reaches the
+/// Raft leader and none of the owners. A node with a copy cannot finish a drain while the partition stalls.
 ///
 /// A copy that returns after the restart is discarded, because its records would contradict the reads and atomic
 /// operations since then. So reconnect the absent nodes before you call `accept_loss`.

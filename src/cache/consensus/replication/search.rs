@@ -1,8 +1,8 @@
 //! The search for the most advanced copy of a partition that has lost all its owners.
 //!
-//! A former owner or a learner may still have a complete copy, and the group does not know of it. So the node that wants
-//! a restart asks every peer, and then asks the one with the best copy to propose the restart. It repeats its requests
-//! until the config changes. A silent peer delays the restart until it leaves the view.
+//! A former owner or a learner may still have a complete copy, and the group does not know of it. So the node that
+//! wants a restart asks every peer, and then asks the one with the best copy to propose the restart. It repeats its
+//! requests until the config changes. A silent peer delays the restart until it leaves the view.
 
 use std::collections::BTreeMap;
 
