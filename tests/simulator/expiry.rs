@@ -42,3 +42,9 @@ fn a_record_does_not_conflict_with_itself() {
 fn a_dispute_ends_without_a_change_of_the_view() {
     run_with_expiry(&Options::of_seed(1_798_771_319).steps(400)).unwrap();
 }
+
+// Catches: a simulated operator whose only call comes before two clusters have joined, and so before the stall.
+#[test]
+fn one_accept_loss_resumes_a_partition_that_stalls_when_two_clusters_join() {
+    run_with_expiry(&Options::of_seed(1_798_789_240).steps(400)).unwrap();
+}

@@ -105,13 +105,18 @@ fn until_at_rest(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation
         _ => 0,
     };
     let mut round = 1;
+    let mut joined_after = Duration::ZERO;
     while !cluster.is_at_rest() {
         let took = cluster.now() - since;
         if took > REST_TIMEOUT {
             let what = format!("{took:?} after the last fault: {}", cluster.describe_unrest());
             return Err(Violation::new("convergence", what));
         }
-        if round <= rounds && took > OPERATOR_DELAY * round {
+        // The operator's call reaches only one cluster, which may learn of the lost owners from the other.
+        if cluster.is_meeting() {
+            joined_after = took;
+        }
+        if round <= rounds && took > joined_after + OPERATOR_DELAY * round {
             round += 1;
             cluster.accept_losses()?;
         }

@@ -200,9 +200,14 @@ impl Cluster {
         self.links_are_up()
             && self.links_are_empty()
             && self.is_fully_replicated()
-            && !self.slots.iter().flat_map(|slot| &slot.nodes).any(|node| node.is_meeting())
+            && !self.is_meeting()
             // Only readiness shows whether the consensus groups have all their voters.
             && (!self.setup.is_strong() || self.is_ready())
+    }
+
+    /// True while two clusters that have formed apart are connected, but have not joined.
+    pub(in crate::testing::cache) fn is_meeting(&self) -> bool {
+        self.slots.iter().flat_map(|slot| &slot.nodes).any(|node| node.is_meeting())
     }
 
     /// True if every open shard reports that it is ready.
