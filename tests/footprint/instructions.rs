@@ -42,17 +42,37 @@ fn instructions_per_call_are_bounded() {
 #[allow(dead_code, reason = "the example's `main`")]
 mod cost;
 
-/// The counts cover all nodes. They include the links' timers, of which a slower machine runs more, so the cases run
-/// one after another. Callgrind's slowness also queues most batched deliveries, because it makes every subscriber slow,
-/// and lets a backup's timer acknowledge every second put.
+/// Slows Tokio's clock to a twentieth. In real time, callgrind's slowness makes the timers fire so often per operation
+/// that the counts depend on the machine's speed.
+#[cfg(all(feature = "history", feature = "tcp"))]
+fn slow_down_the_clock() {
+    const TICK: std::time::Duration = std::time::Duration::from_millis(1);
+    let (sender, mut ticks) = tokio::sync::mpsc::channel(1);
+    tokio::time::pause();
+    // A running blocking task also keeps the paused clock from skipping ahead.
+    tokio::task::spawn_blocking(move || {
+        while sender.blocking_send(()).is_ok() {
+            std::thread::sleep(20 * TICK);
+        }
+    });
+    tokio::spawn(async move {
+        while ticks.recv().await.is_some() {
+            tokio::time::advance(TICK).await;
+        }
+    });
+}
+
+/// The counts cover all nodes.
 #[cfg(all(feature = "history", feature = "tcp"))]
 #[tokio::test]
 async fn operations_over_tcp_are_bounded() {
     if let Some((case, calls)) = counted::case() {
         if case.starts_with("lone") {
+            slow_down_the_clock();
             // The first calls fill the tables.
             cost::run(&case, 1000 + calls as usize, 1).await;
         } else if case == "broadcasts" || case == "puts" {
+            slow_down_the_clock();
             cost::run(&case, calls as usize, 1000).await;
         }
         return;
@@ -61,10 +81,10 @@ async fn operations_over_tcp_are_bounded() {
         return println!("instructions are not counted: that needs a release build and valgrind");
     }
     for (case, callers, calls_each, most) in [
-        ("lone-broadcasts", 1.0, counted::CALLS, 75_000.0),
-        ("lone-publishes", 1.0, counted::CALLS, 185_000.0),
-        ("broadcasts", 1536.0, 8, 24_000.0),
-        ("puts", 64.0, 300, 35_000.0),
+        ("lone-broadcasts", 1.0, counted::CALLS, 68_000.0),
+        ("lone-publishes", 1.0, counted::CALLS, 168_000.0),
+        ("broadcasts", 1536.0, 8, 16_500.0),
+        ("puts", 64.0, 300, 32_000.0),
     ] {
         let counted = counted::instructions(case, calls_each) / callers;
         println!("instructions: {case}: {counted:.0}, {most} at most");
