@@ -53,7 +53,7 @@ pub(crate) async fn call(
         let (cache, keys) = (cache.clone(), keys.clone());
         tasks.spawn(async move {
             let mut count = 0;
-            while now() < until {
+            while count == 0 || now() < until {
                 let key = keys[(caller * 151 + count as usize) % keys.len()].clone();
                 if puts {
                     cache.put(record![key, &[7_u8; SIZE][..]]).await.map_err(text)?;

@@ -308,7 +308,7 @@ async fn saturate(
         let (muster, names, payload) = (instance.muster.clone(), names.clone(), payload.clone());
         tasks.spawn(async move {
             let mut count = 0;
-            while now() < until {
+            while count == 0 || now() < until {
                 let group = names[(caller + count as usize) % names.len()].clone();
                 muster.broadcast(group, payload.clone()).await.map_err(text)?;
                 count += 1;
