@@ -298,8 +298,10 @@ impl RaftMessage {
             Kind::Append => {
                 let is_consecutive =
                     self.entries.iter().zip(1..).all(|(entry, at)| entry.index == self.index + at);
-                let has_valid_terms =
-                    self.entries.iter().all(|entry| entry.term >= self.log_term && entry.term <= self.term);
+                // The library gives term 0 to every index beyond its log, so that term would match there.
+                let has_valid_base = self.log_term > 0 || self.index <= last;
+                let terms = self.log_term.max(1)..=self.term;
+                let has_valid_terms = self.entries.iter().all(|entry| terms.contains(&entry.term));
                 // Committed entries never change.
                 let keeps_committed = self
                     .entries
@@ -307,7 +309,7 @@ impl RaftMessage {
                     .take_while(|entry| entry.index <= committed)
                     .all(|entry| log.term(entry.index).is_ok_and(|term| term == 0 || term == entry.term));
                 let is_second_leader = raft.state == StateRole::Leader && raft.term == self.term;
-                is_consecutive && has_valid_terms && keeps_committed && !is_second_leader
+                is_consecutive && has_valid_base && has_valid_terms && keeps_committed && !is_second_leader
             }
             // A current leader never sends a commit index beyond this follower's log.
             Kind::Heartbeat => self.commit <= last || self.term < raft.term,
