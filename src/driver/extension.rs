@@ -136,6 +136,11 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// Adds the reasons why `check` fails.
     fn check_health(&self, _driver: &Driver, _check: HealthCheck, _reasons: &mut Vec<Reason>) {}
 
+    /// Returns `true` if this node is about to become a voter in one of this layer's own majorities.
+    fn awaits_own_vote(&self) -> bool {
+        false
+    }
+
     /// The scope is stopping. Called while the transport still runs, and again after it has stopped.
     fn close(&self, _driver: &Driver) {}
 }

@@ -318,6 +318,16 @@ impl StableView {
         self.was_agreed
     }
 
+    /// Returns `true` while this node has joined the majority, but is not an installed voter yet. Until then it cannot
+    /// stand in for a voter that has crashed.
+    ///
+    /// Returns `false` beside an older release, where that can take a whole grace period.
+    pub(crate) fn awaits_own_vote(&self) -> bool {
+        let is_voter = self.voters.term() > 0 && self.voters.installed().contains(&self.me);
+        let stays_in_company = self.seen.members.len() > 1 && !self.seen.draining.contains(&self.me);
+        !is_voter && stays_in_company && self.has_majority() && !self.has_older_member()
+    }
+
     /// Returns `true` if the members that stay would lose the majority without this node and those that drain.
     pub(crate) fn is_needed_for_majority(&self) -> bool {
         let leaves = |peer: &Peer| *peer == self.me || self.seen.draining.contains(peer);

@@ -292,6 +292,10 @@ impl Extension for Services {
         }
     }
 
+    fn awaits_own_vote(&self) -> bool {
+        self.state.lock().hosts.values().any(|host| host.roster.lock().awaits_own_vote())
+    }
+
     fn close(&self, _driver: &Driver) {
         // Dropping it aborts the tasks.
         let state = std::mem::take(&mut *self.state.lock());

@@ -27,6 +27,9 @@ pub struct Health {
     /// It also waits until this node runs its share of each service and kind of actor that it serves, with the states
     /// that move here. It ignores an actor's state that fails on every node.
     ///
+    /// A node that joins the majority passes only once it votes in the scope and in each cache and service, so that it
+    /// counts if another node crashes next. It does not wait for that beside release 0.1.2 or earlier.
+    ///
     /// It waits for a transfer however long that takes. A partition that lacks owners or a majority stops counting 5 s
     /// after the last change among the cache's nodes. So the check passes on the first node that has a new cache, and
     /// on the replacements after a double crash.
@@ -134,6 +137,9 @@ pub(crate) fn health(driver: &Driver) -> Health {
     let mut started = if published.draining { serving.clone() } else { restart.clone() };
     started.retain(|reason| *reason != Reason::ViewChange || !driver.readiness.is_past_waiting());
     ask_extensions(driver, HealthCheck::Started, &mut started);
+    if started.is_empty() && awaits_own_vote(driver) {
+        started.push(Reason::ViewChange);
+    }
     ask_extensions(driver, HealthCheck::SafeToRestart, &mut restart);
     let mut majority = Vec::from_iter(driver.majority.minority());
     if majority.is_empty() {
@@ -146,6 +152,15 @@ pub(crate) fn health(driver: &Driver) -> Health {
         safe_to_restart: Check::new(restart),
         majority: Check::new(majority),
     }
+}
+
+/// Returns `true` if this node is about to become a voter of the scope, a cache or a service.
+fn awaits_own_vote(driver: &Driver) -> bool {
+    // A broken link can keep the voters from changing.
+    if driver.readiness.is_past_waiting() {
+        return false;
+    }
+    driver.majority.awaits_own_vote(driver) || driver.extensions().any(|layer| layer.awaits_own_vote())
 }
 
 /// Adds the reasons why `check` fails in the layers above the router, such as the caches.

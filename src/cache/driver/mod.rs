@@ -367,6 +367,10 @@ impl Extension for Caches {
         }
     }
 
+    fn awaits_own_vote(&self) -> bool {
+        self.all().iter().any(|hosted| hosted.inspect_all(|node| node.awaits_own_vote()).contains(&true))
+    }
+
     fn close(&self, driver: &Driver) {
         let mut registry = self.registry.lock();
         registry.stopped = true;

@@ -322,6 +322,11 @@ impl CacheNode {
             && self.shared.membership.stable().is_needed_for_majority()
     }
 
+    /// Returns `true` if this node is about to become a voter. A `Strong` cache counts its consensus group instead.
+    pub(crate) fn awaits_own_vote(&self) -> bool {
+        !self.closed && !self.shared.settings.is_strong() && self.shared.membership.stable().awaits_own_vote()
+    }
+
     /// Returns the voters of a `Strong` shard's consensus group, as far as this node knows them.
     #[cfg(feature = "testing")]
     pub(crate) fn voters(&self) -> Vec<Peer> {

@@ -236,6 +236,24 @@ fn crashes_and_rollouts_under_new_names_never_end_the_majority() {
     }
 }
 
+// Catches: a startup probe that waits for a vote which never comes.
+#[test]
+fn no_node_awaits_its_vote_once_its_side_has_settled() {
+    for seed in seeds() {
+        let mut run = random_run(seed, false);
+        for _ in 0..8 {
+            let fault = run.random_fault();
+            run.inject(fault);
+            let mut model = run.model.clone();
+            model.settle();
+            for name in model.running() {
+                let is_stuck = model.stable(name).is_agreed() && model.stable(name).awaits_own_vote();
+                assert!(!is_stuck, "{name} at seed {seed}: {:?}{}", run.faults, model.describe());
+            }
+        }
+    }
+}
+
 #[test]
 fn after_any_faults_a_cluster_of_the_former_size_is_the_majority_within_a_minute() {
     for seed in seeds() {

@@ -362,6 +362,11 @@ impl Roster {
         self.stable.is_needed_for_majority()
     }
 
+    /// See [`StableView::awaits_own_vote`].
+    pub(super) fn awaits_own_vote(&self) -> bool {
+        self.stable.awaits_own_vote()
+    }
+
     /// Returns the nodes that get partitions: those that still reach each other once the draining ones have stopped.
     pub(super) fn takers(&self) -> BTreeSet<Peer> {
         let others = self.members.iter().filter(|(_, member)| !member.draining);

@@ -4,6 +4,7 @@ mod hooks;
 mod leases;
 mod links;
 mod load;
+mod new_voters;
 mod refusals;
 mod renewals;
 #[cfg(feature = "tcp")]

@@ -144,6 +144,12 @@ fn a_new_node_keeps_the_majoritys_states_at_a_heal() {
     pass(Subject::Service, Scenario::NewNames, 5);
 }
 
+// Catches: a startup probe that passes before the new node votes.
+#[test]
+fn a_crash_right_after_a_replacement_has_started_leaves_a_majority() {
+    pass(Subject::Service, Scenario::NewNames, 1_798_799_567);
+}
+
 // Catches: an oracle that expects a majority, although a failed drain has left none.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
