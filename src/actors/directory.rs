@@ -58,6 +58,8 @@ pub(super) fn merge(winner: &mut Inherited, holder: &Peer, loser: &[u8]) -> Vec<
             None => !appendix.ended.includes(&key),
         };
         if continues {
+            appendix.substitutes.remove(&key);
+            appendix.substitutes.extend(their_appendix.substitutes.get(&key).cloned());
             listed.insert(key, actor);
         } else {
             losers.push(ActorId { token: actor.token, key_hash: key.stable_hash() });
@@ -78,6 +80,8 @@ pub(crate) struct Appendix {
     pub(crate) is_recovering: bool,
     /// The tokens of the ownerships whose actors take calls until their [turns](super::turns).
     pub(crate) serving: BTreeSet<u64>,
+    /// The listed keys whose actors are [substitutes](super::substitutes).
+    pub(crate) substitutes: BTreeSet<Term>,
 }
 
 /// An actor that is stopping under an earlier owner. The next actor of its key must wait for it.
@@ -173,7 +177,12 @@ mod tests {
         let losses = KeySet { by_default: true, exceptions: [5].into() };
         let drops = Drops { counts: [(7, 2)].into() };
         let directory = Directory { leaving: vec![("k".into(), predecessor)], losses: losses.clone(), drops };
-        let appendix = Appendix { ended: losses, is_recovering: false, serving: [9].into() };
+        let appendix = Appendix {
+            ended: losses,
+            is_recovering: false,
+            serving: [9].into(),
+            substitutes: ["k".into()].into(),
+        };
         // Release 0.1.3 reads only the directory, and its own says nothing of ended actors.
         assert_eq!(postcard::from_bytes(&directory.encode(&appendix)), Ok(directory.clone()));
         assert_eq!(Directory::decode(&encode(&directory, b"")).unwrap().1.ended, KeySet::of_all_keys());

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::mailbox::Mailbox;
+use super::mailbox::{Mailbox, Rank};
 use crate::cache::Term;
 use crate::owners::Inherited;
 use crate::owners::host::{Host, supports_turns};
@@ -48,6 +48,9 @@ impl Offers {
         leaving: &LeavingActor,
         state: Inherited,
     ) -> Option<Grant> {
+        if mailbox.rank() == Rank::Replaced {
+            return None;
+        }
         let (kind, bytes) = Kind::split(state);
         let repeat = async {
             let mut refusals: u32 = 0;
@@ -79,6 +82,8 @@ impl Offers {
     /// Sends the state to `owner` in chunks, and returns the answer to the last chunk that was sent.
     async fn offer(&self, mailbox: &Mailbox, owner: &Peer, kind: Kind, bytes: &Bytes) -> Answer {
         let Mailbox { host, key, token, .. } = mailbox;
+        let is_substitute = mailbox.rank() == Rank::Substitute && supports_turns(&host.driver, &owner.node);
+        let message = if is_substitute { Control::ResumeSubstitute } else { Control::Resume };
         let mut offset = 0;
         loop {
             let chunk = &bytes[offset..bytes.len().min(offset + CHUNK_LEN)];
@@ -88,7 +93,7 @@ impl Offers {
             let unused_since = mailbox.unused_since();
             let resume =
                 Resume { key: key.clone(), from, token: *token, kind, offset: offset as u64, unused_since };
-            let (answer, _) = host.ask_with(owner, &Control::Resume(resume.into()), chunk).await;
+            let (answer, _) = host.ask_with(owner, &message(resume.into()), chunk).await;
             if answer != Answer::Done || chunk.len() < CHUNK_LEN {
                 return answer;
             }

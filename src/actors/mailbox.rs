@@ -39,8 +39,19 @@ struct Caller {
     expires: Instant,
 }
 
+/// How the state of a leaving actor compares with others of its key.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Rank {
+    #[default]
+    Regular,
+    Substitute,
+    /// A substitute whose own ownership continues with another state.
+    Replaced,
+}
+
 #[derive(Default)]
 struct State {
+    rank: Rank,
     callers: Vec<Caller>,
     stop: Option<StopReason>,
     /// True once an actor has started, and false if all have failed to so far.
@@ -156,6 +167,14 @@ impl Mailbox {
 
     pub(super) fn stop_reason(&self) -> Option<StopReason> {
         self.state.lock().stop
+    }
+
+    pub(super) fn rank(&self) -> Rank {
+        self.state.lock().rank
+    }
+
+    pub(super) fn set_rank(&self, rank: Rank) {
+        self.state.lock().rank = rank;
     }
 
     pub(super) fn is_leaving(&self) -> bool {

@@ -27,6 +27,9 @@
 //! has no actor of the key, the other side's state continues. Both arrive as [`Partial`](Start::Partial), in turns.
 //! An actor that has lost gets [`MajorityLost`](StopReason::MajorityLost) and 1 s to end, while its partition waits.
 //!
+//! An actor that a minority has started with [`Lost`](Start::Lost) yields to its key's earlier state on any side, until
+//! a majority has taken over and called it.
+//!
 //! The loser's state is dropped if the key may have *ended* on the winning side, because it must not be revived. Ends
 //! are recorded by key only after a takeover, and for up to 1,024 keys of a partition. Any other end counts for all keys
 //! of its partition.
@@ -79,6 +82,7 @@
 // * When a partition moves, the old owner passes on a *directory*, which lists the actors that are still stopping.
 // * Each of those is its key's *predecessor*, and its node is the state's *holder*. The holder *offers* the state to
 //   the new owner in `Resume` chunks, and the key's next actor, the *successor*, starts with it.
+// * A *substitute* is an actor that a minority has started without its key's state, or a successor of one.
 mod context;
 pub(crate) mod directory;
 mod error;
@@ -90,6 +94,7 @@ mod ownership;
 mod program;
 mod rest;
 mod restarts;
+mod substitutes;
 mod task;
 mod tenant;
 mod threads;

@@ -3,7 +3,8 @@
 //! If the directory lists a key's predecessor, the successor waits for its state.
 //!
 //! A *stray* state is one that the directory does not list: the directory has crashed with its owner, or the state was
-//! on its way on the losing side of a split. It continues as `Partial`, unless its key has an actor or may have ended.
+//! on its way on the losing side of a split. It continues as `Partial`, unless its key may have ended, or has an actor
+//! other than a [substitute](super::substitutes).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -12,7 +13,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::directory::{Appendix, Directory, Drops, KeySet, Predecessor};
-use super::mailbox::Mailbox;
+use super::mailbox::{Mailbox, Rank};
+use super::substitutes::Substitutes;
 use super::{Actors, StopReason};
 use crate::cache::Term;
 use crate::driver::accepted::{Gauge, Held};
@@ -61,6 +63,7 @@ pub(super) struct Ownership {
     drops: Drops,
     /// See [`Appendix::ended`].
     ended: KeySet,
+    substitutes: Substitutes,
     /// The states that have arrived, and with which no actor has started yet.
     arrivals: Gauge,
     /// True while all serving nodes stop their actors. Only calls from these actors are admitted then.
@@ -93,6 +96,7 @@ impl Ownership {
             losses,
             drops,
             ended: appendix.ended,
+            substitutes: Substitutes::new(acquired.partition.get(), appendix.substitutes),
             arrivals: Gauge::default(),
             is_closing: false,
             is_recovering: appendix.is_recovering || !is_intact,
@@ -119,11 +123,6 @@ impl Ownership {
 
     pub(super) fn mailbox(&self, key: &Term) -> Option<&Arc<Mailbox>> {
         self.mailboxes.get(key)
-    }
-
-    /// Returns the state with which a key starts that has no mailbox.
-    pub(super) fn initial_state(&self, key: &Term) -> Inherited {
-        if self.losses.includes(key) { Inherited::Lost } else { Inherited::First }
     }
 
     /// Returns `true` while any key waits for its predecessor.
@@ -226,7 +225,7 @@ impl Ownership {
     }
 
     /// Creates the key's mailbox. During a shutdown of all serving nodes, its actor is asked to stop from the start.
-    pub(super) fn add_mailbox(&mut self, host: &Arc<Host>, key: &Term) -> Arc<Mailbox> {
+    fn add_mailbox(&mut self, host: &Arc<Host>, key: &Term) -> Arc<Mailbox> {
         let mailbox = Mailbox::new(host, key.clone(), self.partition, self.token);
         if self.is_closing {
             mailbox.request_stop(StopReason::Shutdown);
@@ -235,14 +234,79 @@ impl Ownership {
         mailbox
     }
 
+    /// Creates the mailbox of a key that has no predecessor, and returns it with the state of the key's first actor.
+    pub(super) fn add_key(&mut self, host: &Arc<Host>, key: &Term) -> (Arc<Mailbox>, Inherited) {
+        let mailbox = self.add_mailbox(host, key);
+        if !self.losses.includes(key) {
+            return (mailbox, Inherited::First);
+        }
+        self.substitutes.handle_loss(host, key);
+        (mailbox, Inherited::Lost)
+    }
+
+    /// See [`Substitutes::handle_call`].
+    pub(super) fn handle_call(&mut self, host: &Host, key: &Term) {
+        if !self.is_recovering {
+            self.substitutes.handle_call(host, key);
+        }
+    }
+
+    /// If the state in `resume` outranks its key's substitute, makes the calls wait and returns the substitute, which
+    /// must stop first. `stop` gets its mailbox if it runs under this ownership.
+    pub(super) fn outrank_substitute(
+        &mut self,
+        host: &Arc<Host>,
+        resume: &Resume,
+        stop: impl FnOnce(Arc<Mailbox>),
+    ) -> Option<Predecessor> {
+        let key = &resume.key;
+        if !self.substitutes.includes(key) || self.awaits(resume) || !self.may_continue_with(resume) {
+            return None;
+        }
+        if !self.awaited.contains_key(key) {
+            stop(self.mailboxes.remove(key)?);
+            let own =
+                Predecessor { holder: host.driver.node.me().clone(), token: self.token, is_partial: true };
+            self.await_predecessor(host, key.clone(), own, Source::Stopping);
+        }
+        self.stop_passing(key);
+        self.awaited.get(key).map(|awaited| awaited.predecessor.clone())
+    }
+
+    /// Awaits the state in `resume` instead of that of `substitute`, which has stopped. Returns `false` if the key has
+    /// continued meanwhile.
+    pub(super) fn replace_substitute(
+        &mut self,
+        host: &Arc<Host>,
+        resume: &Resume,
+        substitute: &Predecessor,
+    ) -> bool {
+        let is_awaited =
+            self.awaited.get(&resume.key).is_some_and(|awaited| awaited.predecessor == *substitute);
+        if is_awaited {
+            self.await_stray(host, resume, false);
+        }
+        is_awaited
+    }
+
+    fn await_stray(&mut self, host: &Arc<Host>, resume: &Resume, is_substitute: bool) {
+        let predecessor = Predecessor { holder: resume.from.clone(), token: resume.token, is_partial: true };
+        self.await_predecessor(host, resume.key.clone(), predecessor, Source::Stray);
+        self.substitutes.set(&resume.key, is_substitute);
+    }
+
+    /// Returns `true` if `resume` brings a state, and would not revive a key that has ended.
+    fn may_continue_with(&self, resume: &Resume) -> bool {
+        matches!(resume.kind, Kind::HandedOver | Kind::Partial) && !self.ended.includes(&resume.key)
+    }
+
     /// Returns `true` if `resume` brings a stray state with which its key should continue.
     fn accepts_stray(&self, resume: &Resume) -> bool {
         if let Some(Awaited { predecessor, .. }) = self.awaited.get(&resume.key) {
             // The holder has run the awaited state again, on the other side of a split.
             return predecessor.holder == resume.from && predecessor.token < resume.token;
         }
-        let has_state = matches!(resume.kind, Kind::HandedOver | Kind::Partial);
-        has_state && !self.mailboxes.contains_key(&resume.key) && !self.ended.includes(&resume.key)
+        !self.mailboxes.contains_key(&resume.key) && self.may_continue_with(resume)
     }
 
     /// Makes the key's calls wait here, because its predecessor no longer takes them.
@@ -263,7 +327,8 @@ impl Ownership {
     }
 
     /// Lets the key take its predecessor's state as a stray one, should that still come.
-    pub(super) fn expect_stray(&mut self, key: &Term) {
+    pub(super) fn expect_stray(&mut self, host: &Host, key: &Term) {
+        self.substitutes.handle_loss(host, key);
         self.ended.set(key, false);
     }
 
@@ -272,12 +337,11 @@ impl Ownership {
         &mut self,
         host: &Arc<Host>,
         resume: &Resume,
+        is_substitute: bool,
         chunk: &[u8],
     ) -> ControlFlow<Answer, Inherited> {
         if self.accepts_stray(resume) {
-            let predecessor =
-                Predecessor { holder: resume.from.clone(), token: resume.token, is_partial: true };
-            self.await_predecessor(host, resume.key.clone(), predecessor, Source::Stray);
+            self.await_stray(host, resume, is_substitute);
         }
         let awaited = self.awaited.get_mut(&resume.key).filter(|awaited| awaited.is_for(resume));
         let Some(awaited) = awaited else { return ControlFlow::Break(Answer::Unexpected) };
@@ -305,6 +369,7 @@ impl Ownership {
         let is_unused = mailbox.queue.is_empty();
         if is_unused {
             self.mailboxes.remove(&mailbox.key);
+            self.substitutes.set(&mailbox.key, false);
             self.losses.set(&mailbox.key, *state == Inherited::Lost);
         }
         is_unused
@@ -363,11 +428,18 @@ impl Ownership {
         stop: impl FnOnce(Vec<Arc<Mailbox>>) -> bool,
     ) -> Inherited {
         let mut directory = Directory { leaving: Vec::new(), losses: self.losses, drops: self.drops };
-        let mut appendix =
-            Appendix { ended: self.ended, is_recovering: self.is_recovering, serving: BTreeSet::new() };
+        let mut appendix = Appendix {
+            ended: self.ended,
+            is_recovering: self.is_recovering,
+            serving: BTreeSet::new(),
+            substitutes: self.substitutes.into_keys(),
+        };
         let mut actors = Vec::new();
         for (key, mailbox) in self.mailboxes {
             let Some(Awaited { predecessor, source, .. }) = self.awaited.remove(&key) else {
+                if appendix.substitutes.contains(&key) {
+                    mailbox.set_rank(Rank::Substitute);
+                }
                 actors.push(mailbox);
                 directory
                     .leaving
@@ -381,6 +453,7 @@ impl Ownership {
             if source == Source::Stray {
                 // Its holder offers it again. If it were listed, the next owner would not wait for the holder's others.
                 appendix.ended.set(&key, false);
+                appendix.substitutes.remove(&key);
                 appendix.is_recovering = true;
                 directory.losses.set(&key, true);
             } else {

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::StopReason;
 use super::directory::{self, Predecessor};
 use super::hand_over::Offers;
-use super::mailbox::Mailbox;
+use super::mailbox::{Mailbox, Rank};
 use super::ownership::Ownership;
 use super::program::{Program, Value};
 use super::rest::{self, Rest};
@@ -28,7 +28,7 @@ use crate::owners::host::Host;
 use crate::owners::leaving::{has_nothing_left, is_any_left};
 use crate::owners::table::{Release, Table};
 use crate::owners::tenant::{Admission, Merge, Tenant};
-use crate::owners::wire::{ActorId, Answer, CallHead, Envelope, Outcome, Resume};
+use crate::owners::wire::{ActorId, Answer, CallHead, Control, Envelope, Outcome, Resume};
 use crate::owners::{Acquired, Inherited};
 use crate::requests::wire::encode;
 use crate::runtime::sync::Mutex;
@@ -138,6 +138,7 @@ impl ActorTenant {
         if outcome != Outcome::Replied {
             return Admission::Answered(outcome);
         }
+        owned.handle_call(&self.host, &envelope.key);
         if let Some(Predecessor { holder, token, .. }) = owned.serving_predecessor(&envelope.key).cloned() {
             let key = envelope.key.clone();
             if holder != *self.host.driver.node.me() {
@@ -153,8 +154,7 @@ impl ActorTenant {
         if let Some(mailbox) = owned.mailbox(&envelope.key) {
             return mailbox.admit(envelope, payload, deadline, is_one_way);
         }
-        let state = owned.initial_state(&envelope.key);
-        let mailbox = owned.add_mailbox(&self.host, &envelope.key);
+        let (mailbox, state) = owned.add_key(&self.host, &envelope.key);
         let admission = mailbox.admit(envelope, payload, deadline, is_one_way);
         Task::spawn(self, &mailbox, state, None);
         admission
@@ -183,6 +183,27 @@ impl ActorTenant {
             Answer::Done
         });
         concluded.unwrap_or(Answer::Refused)
+    }
+
+    /// Stops the key's substitute, if the state in `resume` outranks it. Returns `false` if that must be tried again.
+    async fn make_way_for(&self, resume: &Resume) -> bool {
+        let partition = self.partition_of(&resume.key);
+        let stop = |mailbox: Arc<Mailbox>| {
+            mailbox.set_rank(Rank::Replaced);
+            self.turns.stop(vec![mailbox], StopReason::MajorityLost, None);
+        };
+        let outranked =
+            self.with_owned(partition, |owned| owned.outrank_substitute(&self.host, resume, stop));
+        let substitute = match outranked {
+            Some(Some(substitute)) => substitute,
+            Some(None) => return true,
+            None => return false,
+        };
+        self.got_chunk[partition as usize].notify_one();
+        let actors = vec![ActorId { token: substitute.token, key_hash: resume.key.stable_hash() }];
+        let (answer, _) = self.host.ask(&substitute.holder, &Control::Dismiss { partition, actors }).await;
+        let replace = |owned: &mut Ownership| owned.replace_substitute(&self.host, resume, &substitute);
+        answer == Answer::Done && self.with_owned(partition, replace) == Some(true)
     }
 
     /// Waits for the stray states. Their actors have all stopped, or their nodes would have refused this node's claim to
@@ -220,7 +241,7 @@ impl ActorTenant {
     fn give_up(self: &Arc<Self>, owned: &mut Ownership, holder: &Peer) {
         let keys = owned.keys_awaited_from(holder);
         for key in &keys {
-            owned.expect_stray(key);
+            owned.expect_stray(&self.host, key);
             self.succeed_without_state(owned, key);
         }
         if !keys.is_empty() {
@@ -315,8 +336,8 @@ impl Tenant for ActorTenant {
                 return None;
             }
             if demand && owned.mailbox(&key).is_none() {
-                let state = owned.initial_state(&key);
-                Task::spawn(self, &owned.add_mailbox(&self.host, &key), state, None);
+                let (mailbox, state) = owned.add_key(&self.host, &key);
+                Task::spawn(self, &mailbox, state, None);
             }
             owned.mailbox(&key).cloned()
         });
@@ -324,9 +345,13 @@ impl Tenant for ActorTenant {
         mailbox.first_start().await.map_or(Answer::Refused, Answer::Started)
     }
 
-    async fn resume(self: &Arc<Self>, resume: Resume, chunk: Bytes) -> Answer {
+    async fn resume(self: &Arc<Self>, resume: Resume, is_substitute: bool, chunk: Bytes) -> Answer {
+        if !is_substitute && !self.make_way_for(&resume).await {
+            return Answer::Refused;
+        }
         let partition = self.partition_of(&resume.key);
-        let received = self.with_owned(partition, |owned| owned.receive(&self.host, &resume, &chunk));
+        let received =
+            self.with_owned(partition, |owned| owned.receive(&self.host, &resume, is_substitute, &chunk));
         self.got_chunk[partition as usize].notify_one();
         let state = match received {
             Some(ControlFlow::Continue(state)) => state,

@@ -149,6 +149,11 @@ impl Host {
         self.table.lock().may_regain_states(partition, is_reached, self.driver.now())
     }
 
+    /// See [`Table::runs_as_minority`].
+    pub(crate) fn runs_as_minority(&self, partition: u32) -> bool {
+        self.table.lock().runs_as_minority(partition)
+    }
+
     pub(crate) fn is_cut_off(&self) -> bool {
         self.table.lock().is_cut_off()
     }
@@ -301,7 +306,7 @@ impl Host {
 // Control messages.
 impl Host {
     /// Sends a control message to a member. A failure counts as a refusal.
-    pub(super) async fn ask(&self, peer: &Peer, control: &Control) -> (Answer, Bytes) {
+    pub(crate) async fn ask(&self, peer: &Peer, control: &Control) -> (Answer, Bytes) {
         self.ask_with(peer, control, b"").await
     }
 
@@ -399,7 +404,11 @@ impl Host {
             }
             Control::Forward { to } => return self.send(&to, payload).await.unwrap_or_else(refused),
             Control::Resume(resume) => match tenant.upgrade() {
-                Some(tenant) => tenant.resume(*resume, payload).await,
+                Some(tenant) => tenant.resume(*resume, false, payload).await,
+                None => Answer::Refused,
+            },
+            Control::ResumeSubstitute(resume) => match tenant.upgrade() {
+                Some(tenant) => tenant.resume(*resume, true, payload).await,
                 None => Answer::Refused,
             },
             Control::Start { key, demand } => match tenant.upgrade() {
@@ -411,6 +420,11 @@ impl Host {
                     tenant.dismiss(partition, actors).await;
                 }
                 Answer::Done
+            }
+            Control::Promote { partition, before } => {
+                let answer = self.table.lock().handle_promotion(partition, before);
+                self.wake(partition);
+                answer
             }
             Control::Leaving { partition } => {
                 let has_leaving = self.table.lock().has_leaving(partition);

@@ -66,7 +66,7 @@ impl Terms {
     }
 
     /// Returns the time from answering a status until its sender has released, unless it has renewed the lease.
-    fn promise(self) -> Duration {
+    pub(super) fn promise(self) -> Duration {
         self.takeover_delay + CRASH_DETECTION.min(self.takeover_delay / 2)
     }
 }

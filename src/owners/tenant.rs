@@ -64,7 +64,12 @@ pub(crate) trait Tenant: Send + Sync + 'static {
     fn runs(&self, partition: u32) -> bool;
 
     /// Handles a chunk of the state of an actor that has stopped under an earlier owner.
-    fn resume(self: &Arc<Self>, _resume: Resume, _chunk: Bytes) -> impl Future<Output = Answer> + Send {
+    fn resume(
+        self: &Arc<Self>,
+        _resume: Resume,
+        _is_substitute: bool,
+        _chunk: Bytes,
+    ) -> impl Future<Output = Answer> + Send {
         std::future::ready(Answer::Refused)
     }
 

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::host::Host;
+use super::host::{Host, supports_turns};
 use super::lease::Terms;
 use super::name::Flavor;
 use super::placement::{Placement, Share};
@@ -46,7 +46,7 @@ pub(super) struct Watcher {
     placement: Placement,
     /// The members at the last update.
     members: MemberRoutes,
-    /// The tasks that send this node's status and reports to the members.
+    /// The tasks that send this node's status, reports and promotions to the members.
     informers: JoinSet<()>,
     /// The version of this node's status.
     version: watch::Sender<u64>,
@@ -102,9 +102,10 @@ impl Watcher {
         let mut table = host.table.lock();
         let has_changed = table.handle_facts(facts, now);
         table.handle_lease(lease_end);
+        let promotions = table.poll_promotions(now);
         let takes_over = table.should_take_over(now);
         let cut_off = table.time_to_release();
-        self.at_rest = if !has_changed && table.is_at_rest() { Some(inputs) } else { None };
+        self.at_rest = if !has_changed && table.is_idle() { Some(inputs) } else { None };
         drop(table);
 
         self.version.send_if_modified(|sent| {
@@ -117,6 +118,9 @@ impl Watcher {
             host.wake_all();
         }
         self.inform(members);
+        for (partition, before) in promotions {
+            self.informers.spawn(promote(host.clone(), partition, before));
+        }
         if takes_over {
             let service = host.config.name.text.as_str();
             tracing::warn!(service, "no majority after minority_grace; taking over all partitions");
@@ -219,6 +223,7 @@ impl Watcher {
             has_joined: inputs.has_joined || has_agreed,
             misses_nodes: inputs.misses_nodes,
             minority: roster.is_minority(),
+            outvoted_by: roster.outvoted_by(),
             lease_expired: !roster.has_lease(now),
             outranked: roster.is_outranked(),
             bridges_actors: leaving.iter().any(|peer| roster.has_actors(peer)),
@@ -313,5 +318,18 @@ async fn send_reports(host: &Host, peer: &Peer) -> bool {
             return true;
         }
         unsent = rest;
+    }
+}
+
+/// Has the partition's owner rank its line as a majority's. An owner that has joined since the takeover cannot tell.
+async fn promote(host: Arc<Host>, partition: u32, before: u64) {
+    loop {
+        let Some(owner) = host.table.lock().promoter(partition, before) else { return };
+        if supports_turns(&host.driver, &owner.node)
+            && let (Answer::Done, _) = host.ask(&owner, &Control::Promote { partition, before }).await
+        {
+            return;
+        }
+        sleep(TICK).await;
     }
 }

@@ -192,6 +192,12 @@ pub(crate) enum Control {
     Dismiss { partition: u32, actors: Vec<ActorId> },
     /// The short form of `Status`. It is answered by `Renewed`, `UnknownStatus` or `Refused`.
     Renew(Renewal),
+    /// Like `Resume`, for an actor that a minority has started without the key's state. Needs the capability
+    /// `ActorTurns`.
+    ResumeSubstitute(Box<Resume>),
+    /// Tells the owner that its side, which took over from the branch `before` as a minority, is now the majority.
+    /// Needs the capability `ActorTurns`.
+    Promote { partition: u32, before: u64 },
 }
 
 /// The reply to a [`Control`].

@@ -125,7 +125,7 @@ impl Capability {
 /// | `cache-shrinks` | As a primary, the node evicts down to the size that a backup names. An older primary adds up the requests of all owners, so it can evict too much while the owners change. |
 /// | `cluster-ages` | The node tells when its cluster formed. When two clusters that formed apart meet, the older one wins. Its snapshots include the keys of purged deletes. In a `Strong` cache, it offers its copy of a partition that has lost all its owners, and notes a Raft group that cannot admit it. |
 /// | `removals` | The node removes its members from a group, or closes them, at a peer's request. A removal names the nodes that lack it. |
-/// | `actor-turns` | The node passes calls on to actors that await their turn to move, tells whether an actor starts, ends those that have lost at a heal, and does not count a call whose reply an actor has kept against its budgets. |
+/// | `actor-turns` | The node passes calls on to actors that await their turn to move, tells whether an actor starts, ranks the states of a heal and ends the actors that have lost, and does not count a call whose reply an actor has kept against its budgets. |
 /// | `zones` | The node tells its zone. A cache places replicas by zone once all nodes with it open have the capability. |
 /// | `short-renewals` | The node accepts a lease renewal that leaves out an unchanged status. Other nodes get the whole status. As a history's primary, it trims the largest groups at a backup's request. |
 /// | `config-digests` | The node accepts a digest of the owners that a cache knows, and compressed cache frames. Other nodes get all owners once per link. |

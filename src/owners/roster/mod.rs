@@ -22,7 +22,7 @@ use super::lease::Terms;
 use super::placement::Declined;
 use super::rules::{Mutation, Rules};
 use super::wire::{Contents, Link, Renewal, Status, StatusPayload, Tenancy};
-use crate::majority::{Departures, Fate, Observation, StableView, Voting};
+use crate::majority::{Departures, Fate, Observation, StableView, Voters, Voting};
 use crate::requests::wire::encode;
 use crate::ring::key_hash;
 use crate::types::Peer;
@@ -311,6 +311,11 @@ impl Roster {
 
     pub(super) fn is_minority(&self) -> bool {
         !self.is_majority_with(|_| true)
+    }
+
+    /// Returns the voters, if this side is a minority of them.
+    pub(super) fn outvoted_by(&self) -> Option<Voters> {
+        self.is_minority().then(|| self.stable.voters().clone())
     }
 
     /// Returns `true` while the leases from a majority run.

@@ -26,3 +26,9 @@ impl Takeover {
         }
     }
 }
+
+/// Returns `true` if a minority has continued the line without its state, since its branch was `before`.
+pub(super) fn has_begun_empty(branch: u64, before: u64) -> bool {
+    // Half the shift, because later takeovers within that minority lower the branch.
+    branch > before.midpoint(Takeover::EmptyMinority.shift(before))
+}

@@ -35,6 +35,7 @@
 mod branch;
 mod choice;
 mod clock;
+mod fork;
 mod returns;
 mod slot;
 
@@ -52,10 +53,12 @@ use super::rules::Mutation;
 use super::wire::{Answer, Grant, REPORTS_PER_MESSAGE, Report};
 use super::{Acquired, Inherited, ServiceConfig};
 use crate::cache::PartitionId;
+use crate::majority::Voters;
 use crate::types::{NodeId, Peer};
 
 use choice::{Choice, Past, Reports};
 use clock::HybridClock;
+use fork::Fork;
 use returns::Returns;
 use slot::{Handed, Slot};
 
@@ -75,6 +78,8 @@ pub(super) struct Facts {
     /// True if the scope misses a node that may be running. Needed only until [`Table::has_met`] holds.
     pub(super) misses_nodes: bool,
     pub(super) minority: bool,
+    /// The voters of which this side is a minority, if it is one.
+    pub(super) outvoted_by: Option<Voters>,
     /// True unless a majority has renewed this node's lease in time.
     pub(super) lease_expired: bool,
     /// True if nodes that this one has lost together with their bridge take over instead of it.
@@ -150,6 +155,7 @@ pub(crate) struct Table {
     knows_view_since: Option<Duration>,
     minority_since: Option<Duration>,
     past: Past,
+    fork: Option<Fork>,
     returns: Returns,
     clock: HybridClock,
     slots: BTreeMap<u32, Slot>,
@@ -182,6 +188,7 @@ impl Table {
             knows_view_since: None,
             minority_since: None,
             past: Past::default(),
+            fork: None,
             returns: Returns::default(),
         }
     }
@@ -193,6 +200,26 @@ impl Table {
     /// Returns `true` once this node has met an owner, or has ruled out that there is one.
     pub(super) fn has_met(&self) -> bool {
         self.has_met
+    }
+
+    /// Returns `true` if this node owns the partition through a minority's takeover, and its side has not been the
+    /// majority since.
+    pub(super) fn runs_as_minority(&self, partition: u32) -> bool {
+        let Some(fork) = &self.fork else { return false };
+        let grant = self.slots.get(&partition).and_then(Slot::owned_grant);
+        grant.is_some_and(|grant| fork.has_begun(partition, grant.branch))
+    }
+
+    /// Returns the node that must promote the partition from the branch `before`, while this side is the majority.
+    pub(super) fn promoter(&self, partition: u32, before: u64) -> Option<Peer> {
+        let latest = self.slots.get(&partition)?.latest()?;
+        let is_due = !self.facts.minority && branch::has_begun_empty(latest.branch, before);
+        is_due.then(|| latest.owner.clone())
+    }
+
+    /// Returns `true` if time alone changes no decision, apart from the end of the lease.
+    pub(super) fn is_idle(&self) -> bool {
+        self.is_at_rest() && !self.fork.as_ref().is_some_and(Fork::is_ending)
     }
 
     /// Returns the reading of the hybrid logical clock from which tokens are taken.
@@ -337,8 +364,8 @@ impl Table {
         self.eligible
     }
 
-    /// Returns `true` if this node is eligible and owns its share. Time alone then changes no decision.
-    pub(super) fn is_at_rest(&self) -> bool {
+    /// Returns `true` if this node is eligible and owns its share.
+    fn is_at_rest(&self) -> bool {
         let is_owned = |partition: &u32| self.owned_origin(*partition).is_some();
         self.eligible && self.facts.share.wanted.iter().all(is_owned)
     }
@@ -459,6 +486,9 @@ impl Table {
         if self.is_at_rest() {
             self.past.forked_at = 0;
         }
+        if let Some(fork) = &mut self.fork {
+            fork.handle_facts(&self.me, &self.facts, &facts, now);
+        }
         if self.facts.minority && !facts.minority {
             self.handle_majority(&facts, now);
         }
@@ -503,7 +533,25 @@ impl Table {
             for slot in self.slots.values_mut() {
                 slot.fork();
             }
+            let branch_of = |(partition, slot): (&u32, &Slot)| Some((*partition, slot.latest()?.branch));
+            let branches = self.slots.iter().filter_map(branch_of).collect();
+            self.fork = self.facts.outvoted_by.clone().map(|voters| Fork::new(voters, branches));
         }
+    }
+
+    /// Returns the partitions to [promote](Slot::promote), with their former branches, once a minority's side has become
+    /// the majority.
+    pub(super) fn poll_promotions(&mut self, now: Duration) -> BTreeMap<u32, u64> {
+        let delay = Terms::of(&self.config).promise();
+        match self.fork.take_if(|fork| fork.has_ended(delay, now)) {
+            Some(fork) if !self.facts.missing.is_empty() => fork.into_branches(),
+            Some(_) | None => BTreeMap::new(),
+        }
+    }
+
+    /// See [`Slot::promote`].
+    pub(super) fn handle_promotion(&mut self, partition: u32, before: u64) -> Answer {
+        self.slots.get_mut(&partition).map_or(Answer::Refused, |slot| slot.promote(before))
     }
 
     /// Decides whether this node knows enough to claim: it has heard of an owner, its scope misses no node that could

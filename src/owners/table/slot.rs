@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::branch::Takeover;
+use super::branch::{Takeover, has_begun_empty};
 use crate::owners::Inherited;
 use crate::owners::name::Flavor;
 use crate::owners::wire::{Answer, CHUNK_LEN, Grant, Kind, Receipt, Report};
@@ -212,6 +212,20 @@ impl Slot {
         if let Some(branch) = self.branch_mut() {
             *branch = Takeover::Minority.shift(*branch);
         }
+    }
+
+    /// If a minority has begun this node's state empty, ranks it as a majority's takeover from the branch `before`.
+    /// Refuses until the lines that have met are merged by their former ranks.
+    pub(super) fn promote(&mut self, before: u64) -> Answer {
+        let Phase::Owning { branch, must_yield, is_contested: false, .. } = &mut self.phase else {
+            return Answer::Refused;
+        };
+        if has_begun_empty(*branch, before) {
+            *branch = Takeover::Majority.shift(before);
+            // The next claim tells the members of the new branch.
+            *must_yield = true;
+        }
+        Answer::Done
     }
 
     /// Ranks this node's state behind the line of `rival`, as that of a minority which has started empty, if its

@@ -48,6 +48,14 @@ fn control_messages() {
         (4, report(Kind::Partial)),
         (7, Report::default()),
     ];
+    let resume = Box::new(Resume {
+        key: "k".into(),
+        from: peer("a"),
+        token: 2,
+        kind: Kind::Partial,
+        offset: 4,
+        unused_since: Some(5),
+    });
     let messages = [
         Control::Claim { partition: 3, members: 2, demand: true },
         Control::Fetch { partition: 1, token: 2, offset: 3, clock: 4 },
@@ -56,20 +64,15 @@ fn control_messages() {
         Control::Locate { hash: 300 },
         Control::Status(status()),
         Control::Forward { to: peer("b") },
-        Control::Resume(Box::new(Resume {
-            key: "k".into(),
-            from: peer("a"),
-            token: 2,
-            kind: Kind::Partial,
-            offset: 4,
-            unused_since: Some(5),
-        })),
+        Control::Resume(resume.clone()),
         Control::Leaving { partition: 3 },
         Control::Rest,
         Control::Receipt { partition: 3, since: 4 },
         Control::Start { key: "k".into(), demand: true },
         Control::Dismiss { partition: 3, actors: vec![ActorId { token: 9, key_hash: 5 }] },
         Control::Renew(renewal(Contents::Unchanged { version: 2 })),
+        Control::ResumeSubstitute(resume),
+        Control::Promote { partition: 3, before: 9 },
     ];
     assert_covers::<Control>(&messages, &[]);
     assert_covers::<Kind>(&messages, &[]);

@@ -4,6 +4,7 @@ mod bystanders;
 #[path = "../../support/counting.rs"]
 mod counting;
 mod failures;
+mod outages;
 mod pace;
 mod serde_code;
 mod splits;

@@ -1,0 +1,52 @@
+//! A minority's takeover, until its side is a majority of the former voters again.
+//!
+//! The takeover makes the minority its own voters. After an outage, several such sides can meet while other nodes stay
+//! away. They are then the majority, so their lines must rank as if a majority had taken over.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Facts, track_since};
+use crate::majority::Voters;
+use crate::types::Peer;
+
+#[derive(Debug)]
+pub(super) struct Fork {
+    voters: Voters,
+    /// The branch of each partition before the takeover.
+    branches: BTreeMap<u32, u64>,
+    majority_since: Option<Duration>,
+    /// True once a member has vanished. A takeover from that node is no part of this one.
+    has_lost_member: bool,
+}
+
+impl Fork {
+    pub(super) fn new(voters: Voters, branches: BTreeMap<u32, u64>) -> Self {
+        Self { voters, branches, majority_since: None, has_lost_member: false }
+    }
+
+    /// Returns `true` if the partition's line with `branch` stems from this takeover, or from another minority's.
+    pub(super) fn has_begun(&self, partition: u32, branch: u64) -> bool {
+        !self.has_lost_member && self.branches.get(&partition).is_none_or(|before| *before < branch)
+    }
+
+    pub(super) fn is_ending(&self) -> bool {
+        self.majority_since.is_some()
+    }
+
+    pub(super) fn into_branches(self) -> BTreeMap<u32, u64> {
+        self.branches
+    }
+
+    /// Returns `true` once this side has been the majority for `delay`, in which the other nodes could return too.
+    pub(super) fn has_ended(&self, delay: Duration, now: Duration) -> bool {
+        self.majority_since.is_some_and(|since| since.saturating_add(delay) <= now)
+    }
+
+    pub(super) fn handle_facts(&mut self, me: &Peer, before: &Facts, facts: &Facts, now: Duration) {
+        self.has_lost_member |= before.members.keys().any(|peer| facts.missing.contains(peer));
+        let is_present = |voter: &Peer| voter == me || facts.members.contains_key(voter);
+        let is_majority = facts.missing.is_empty() || self.voters.shortfall(is_present).is_none();
+        track_since(&mut self.majority_since, is_majority && facts.may_own(), now);
+    }
+}

@@ -1,0 +1,85 @@
+//! Outages of all links that interrupt a move, or that end for only some nodes.
+
+use super::*;
+
+const KEYS: i64 = 30;
+
+async fn cluster() -> Cluster {
+    Cluster::with(|config| config.partitions(8), KEYS).await
+}
+
+/// Cuts all links, and reads all documents on each of `callers` once it has taken over.
+async fn read_during_outage(cluster: &Cluster, callers: &[&str]) {
+    let names: Vec<&str> = cluster.nodes.keys().copied().collect();
+    cluster.split(&names, &names);
+    cluster.database.lock().save_time = Duration::ZERO;
+    sleep(16 * SECOND).await;
+    for name in callers {
+        call_all(&cluster.node(name), 0..KEYS, Command::Read).await;
+    }
+}
+
+/// Heals one link first, and the others two seconds later.
+async fn heal_in_steps(cluster: &Cluster, first: Option<(&str, &str)>) {
+    if let Some((one, other)) = first {
+        cluster.network.heal(one, other);
+        sleep(2 * SECOND).await;
+    }
+    cluster.heal().await;
+}
+
+// Catches: a key that starts empty on its partition's new owner, and then wins together with that partition.
+#[tokio::test(start_paused = true)]
+async fn states_outlast_an_outage_during_a_drain() {
+    for first in [None, Some(("a", "b")), Some(("a", "c"))] {
+        let cluster = cluster().await;
+        cluster.database.lock().save_time = SECOND;
+        let c = cluster.node("c");
+        let (drained, ()) = tokio::join!(c.graceful_shutdown(60 * SECOND), async {
+            sleep(SECOND / 2).await;
+            read_during_outage(&cluster, &["a", "b"]).await;
+            heal_in_steps(&cluster, first).await;
+        });
+        assert_eq!(cluster.edits(KEYS).await, [(1, KEYS)].into(), "{first:?}: {drained:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn states_outlast_an_outage_during_a_join() {
+    for first in [None, Some(("b", "c")), Some(("a", "d"))] {
+        let mut cluster = cluster().await;
+        cluster.database.lock().save_time = SECOND;
+        cluster.join("d").await;
+        sleep(SECOND / 2).await;
+        read_during_outage(&cluster, &["a", "b", "c", "d"]).await;
+        heal_in_steps(&cluster, first).await;
+        assert_eq!(cluster.edits(KEYS).await, [(1, KEYS)].into(), "{first:?}");
+    }
+}
+
+// Catches: a majority that keeps the rank of the minorities from which it has formed.
+#[tokio::test(start_paused = true)]
+async fn a_majority_that_forms_after_an_outage_wins_for_the_keys_that_it_calls() {
+    for has_newcomer in [false, true] {
+        let mut cluster = cluster().await;
+        let a = cluster.node("a");
+        let mut edited = cluster.keys_on("c");
+        let untouched = edited.pop().unwrap();
+        read_during_outage(&cluster, &NODES).await;
+        cluster.network.heal("a", "b");
+        if has_newcomer {
+            for name in ["d", "e"] {
+                cluster.split(&[name], &["c"]);
+                cluster.join(name).await;
+            }
+        }
+        sleep(8 * SECOND).await;
+        call_all(&a, edited.clone(), Command::Edit).await;
+        let edits = call_all(&a, edited.clone(), Command::Edit).await;
+        let on_newcomers = [cluster.keys_on("d"), cluster.keys_on("e")].concat();
+        assert_eq!(edited.iter().any(|key| on_newcomers.contains(key)), has_newcomer);
+        cluster.heal().await;
+        assert_eq!(call_all(&a, edited, Command::Read).await, edits, "{has_newcomer}");
+        assert_eq!(document(&a, untouched).call(Command::Read).await, Ok(1), "{has_newcomer}");
+    }
+}
