@@ -27,8 +27,7 @@ impl Takeover {
     }
 }
 
-/// Returns `true` if a minority has continued the line without its state, since its branch was `before`.
-pub(super) fn has_begun_empty(branch: u64, before: u64) -> bool {
-    // Half the shift, because later takeovers within that minority lower the branch.
-    branch > before.midpoint(Takeover::EmptyMinority.shift(before))
+/// Returns `true` if `branch` is too far behind `other` to continue its state: one of the two lines has begun empty.
+pub(super) fn is_outranked(branch: u64, other: u64) -> bool {
+    other < branch.midpoint(Takeover::Majority.shift(branch))
 }

@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::branch::Takeover;
+use super::branch::{Takeover, is_outranked};
 use crate::owners::ServiceConfig;
 use crate::owners::name::Flavor;
 use crate::owners::rules::Mutation;
@@ -97,6 +97,9 @@ impl Reports {
         let is_fork = latest.is_some_and(|latest| latest.token < past.forked_at);
         let branch = match (best_grant, latest) {
             (Some(best), _) if is_fork => Takeover::Minority.shift(best.branch),
+            (Some(best), Some(latest)) if self.takes_over(latest, best) => {
+                Takeover::Majority.shift(latest.branch)
+            }
             (Some(best), _) => best.branch,
             (None, Some(latest)) if is_fork => Takeover::EmptyMinority.shift(latest.branch),
             (None, Some(latest)) => Takeover::Majority.shift(latest.branch),
@@ -129,6 +132,11 @@ impl Reports {
     /// that has diverged from it.
     fn is_intact(&self, grant: &Grant) -> bool {
         self.latest() == Some(grant) && self.rivals_of(grant).next().is_none()
+    }
+
+    /// Returns `true` if the state of `latest` is out of reach, and would win over `best` when it returns.
+    fn takes_over(&self, latest: &Grant, best: &Grant) -> bool {
+        is_outranked(best.branch, latest.branch) && self.states().all(|(kept, _)| kept.token != latest.token)
     }
 
     fn rivals_of(&self, grant: &Grant) -> impl Iterator<Item = &Grant> {

@@ -13,7 +13,7 @@ use crate::types::Peer;
 #[derive(Debug)]
 pub(super) struct Fork {
     voters: Voters,
-    /// The branch of each partition before the takeover.
+    /// The branch of each partition before the takeover, or a lower one that a new member has reported.
     branches: BTreeMap<u32, u64>,
     majority_since: Option<Duration>,
     /// True once a member has vanished. A takeover from that node is no part of this one.
@@ -41,6 +41,12 @@ impl Fork {
     /// Returns `true` once this side has been the majority for `delay`, in which the other nodes could return too.
     pub(super) fn has_ended(&self, delay: Duration, now: Duration) -> bool {
         self.majority_since.is_some_and(|since| since.saturating_add(delay) <= now)
+    }
+
+    pub(super) fn handle_branch(&mut self, partition: u32, branch: u64) {
+        if let Some(lowest) = self.branches.get_mut(&partition) {
+            *lowest = branch.min(*lowest);
+        }
     }
 
     pub(super) fn handle_facts(&mut self, me: &Peer, before: &Facts, facts: &Facts, now: Duration) {

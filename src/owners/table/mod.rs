@@ -213,7 +213,10 @@ impl Table {
     /// Returns the node that must promote the partition from the branch `before`, while this side is the majority.
     pub(super) fn promoter(&self, partition: u32, before: u64) -> Option<Peer> {
         let latest = self.slots.get(&partition)?.latest()?;
-        let is_due = !self.facts.minority && branch::has_begun_empty(latest.branch, before);
+        // The line that succeeds a missing owner's is not known yet.
+        let may_be_outranked =
+            self.facts.missing.contains(&latest.owner) || branch::is_outranked(latest.branch, before);
+        let is_due = may_be_outranked && !self.facts.minority;
         is_due.then(|| latest.owner.clone())
     }
 
@@ -654,6 +657,9 @@ impl Table {
             if let Some(slot) = self.slots.get_mut(&partition) {
                 if is_lone_starter && let Some(rival) = &report.latest {
                     slot.rank_behind(rival, self.past.joined_at);
+                }
+                if let (Some(fork), Some(latest)) = (&mut self.fork, &report.latest) {
+                    fork.handle_branch(partition, latest.branch);
                 }
                 slot.handle_introduction(report);
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::branch::{Takeover, has_begun_empty};
+use super::branch::{Takeover, is_outranked};
 use crate::owners::Inherited;
 use crate::owners::name::Flavor;
 use crate::owners::wire::{Answer, CHUNK_LEN, Grant, Kind, Receipt, Report};
@@ -142,6 +142,12 @@ impl Slot {
         if report.kept.is_none() && self.has_leaving() {
             report.kept = self.announced.clone().map(|grant| (grant, Kind::HandedOver));
         }
+        // A returning minority must learn this side's rank, also if its own later grant has arrived here first.
+        if let (Some(latest), Some(announced)) = (&self.latest, &self.announced)
+            && is_outranked(latest.branch, announced.branch)
+        {
+            report.latest = Some(announced.clone());
+        }
         report
     }
 
@@ -214,13 +220,13 @@ impl Slot {
         }
     }
 
-    /// If a minority has begun this node's state empty, ranks it as a majority's takeover from the branch `before`.
+    /// If the branch `before` outranks this node's state, ranks that as a majority's takeover from it.
     /// Refuses until the lines that have met are merged by their former ranks.
     pub(super) fn promote(&mut self, before: u64) -> Answer {
         let Phase::Owning { branch, must_yield, is_contested: false, .. } = &mut self.phase else {
             return Answer::Refused;
         };
-        if has_begun_empty(*branch, before) {
+        if is_outranked(*branch, before) {
             *branch = Takeover::Majority.shift(before);
             // The next claim tells the members of the new branch.
             *must_yield = true;

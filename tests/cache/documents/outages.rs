@@ -83,3 +83,28 @@ async fn a_majority_that_forms_after_an_outage_wins_for_the_keys_that_it_calls()
         assert_eq!(document(&a, untouched).call(Command::Read).await, Ok(1), "{has_newcomer}");
     }
 }
+
+// Catches: a majority that continues a returning node's state, and with it that state's low rank.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn the_later_of_two_majorities_wins() {
+    let mut results = Vec::new();
+    for (has_outage, seconds) in [(false, 8), (false, 20), (true, 15)] {
+        let cluster = cluster().await;
+        if has_outage {
+            read_during_outage(&cluster, &NODES).await;
+            cluster.network.heal("b", "c");
+        }
+        cluster.split(&["a"], &NODES);
+        sleep(seconds * SECOND).await;
+        call_all(&cluster.node("b"), 0..KEYS, Command::Read).await;
+        cluster.split(&["c"], &NODES);
+        cluster.network.heal("a", "b");
+        sleep(20 * SECOND).await;
+        call_all(&cluster.node("a"), 0..KEYS, Command::Edit).await;
+        let edits = call_all(&cluster.node("a"), 0..KEYS, Command::Edit).await;
+        cluster.heal().await;
+        results.push((edits, cluster.edits(KEYS).await));
+    }
+    assert!(results.iter().all(|(before, after)| before == after), "{results:?}");
+}
