@@ -251,10 +251,8 @@ impl Majority {
     }
 
     /// See [`StableView::awaits_own_vote`].
-    pub(crate) fn awaits_own_vote(&self, driver: &Driver) -> bool {
-        let mut stable = self.stable.lock();
-        self.follow_view(driver, &mut stable);
-        stable.awaits_own_vote()
+    pub(crate) fn awaits_own_vote(&self) -> bool {
+        self.stable.lock().awaits_own_vote()
     }
 
     /// Returns the nodes whose votes a drain waits for, because they would lose the majority if this node left now.

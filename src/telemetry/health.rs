@@ -160,7 +160,7 @@ fn awaits_own_vote(driver: &Driver) -> bool {
     if driver.readiness.is_past_waiting() {
         return false;
     }
-    driver.majority.awaits_own_vote(driver) || driver.extensions().any(|layer| layer.awaits_own_vote())
+    driver.majority.awaits_own_vote() || driver.extensions().any(|layer| layer.awaits_own_vote())
 }
 
 /// Adds the reasons why `check` fails in the layers above the router, such as the caches.
