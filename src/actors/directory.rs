@@ -55,6 +55,11 @@ pub(super) fn merge(winner: &mut Inherited, holder: &Peer, loser: &[u8]) -> Vec<
         let continues = match listed.get(&key) {
             // The holder has run the listed state again, or an earlier claim has merged it.
             Some(rival) => rival.holder == actor.holder && rival.token <= actor.token,
+            None if their_appendix.substitutes.contains(&key)
+                && appendix.ended_substitutes.includes(&key) =>
+            {
+                false
+            }
             None => !appendix.ended.includes(&key),
         };
         if continues {
@@ -82,6 +87,8 @@ pub(crate) struct Appendix {
     pub(crate) serving: BTreeSet<u64>,
     /// The listed keys whose actors are [substitutes](super::substitutes).
     pub(crate) substitutes: BTreeSet<Term>,
+    /// The keys whose substitutes may have ended. Unlike `ended`, this rules out only another line's substitutes.
+    pub(crate) ended_substitutes: KeySet,
 }
 
 /// An actor that is stopping under an earlier owner. The next actor of its key must wait for it.
@@ -182,6 +189,7 @@ mod tests {
             is_recovering: false,
             serving: [9].into(),
             substitutes: ["k".into()].into(),
+            ended_substitutes: KeySet { by_default: false, exceptions: [6].into() },
         };
         // Release 0.1.3 reads only the directory, and its own says nothing of ended actors.
         assert_eq!(postcard::from_bytes(&directory.encode(&appendix)), Ok(directory.clone()));

@@ -28,7 +28,8 @@
 //! An actor that has lost gets [`MajorityLost`](StopReason::MajorityLost) and 1 s to end, while its partition waits.
 //!
 //! An actor that a minority has started with [`Lost`](Start::Lost) yields to its key's earlier state on any side, until
-//! a majority has taken over and called it.
+//! a majority has taken over and called it. That holds also if it has ended meanwhile. A side counts as a majority once
+//! it has more than half of the former voters, or only new nodes.
 //!
 //! The loser's state is dropped if the key may have *ended* on the winning side, because it must not be revived. Ends
 //! are recorded by key only after a takeover, and for up to 1,024 keys of a partition. Any other end counts for all keys

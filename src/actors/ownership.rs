@@ -96,7 +96,11 @@ impl Ownership {
             losses,
             drops,
             ended: appendix.ended,
-            substitutes: Substitutes::new(acquired.partition.get(), appendix.substitutes),
+            substitutes: Substitutes::new(
+                acquired.partition.get(),
+                appendix.substitutes,
+                appendix.ended_substitutes,
+            ),
             arrivals: Gauge::default(),
             is_closing: false,
             is_recovering: appendix.is_recovering || !is_intact,
@@ -237,11 +241,11 @@ impl Ownership {
     /// Creates the mailbox of a key that has no predecessor, and returns it with the state of the key's first actor.
     pub(super) fn add_key(&mut self, host: &Arc<Host>, key: &Term) -> (Arc<Mailbox>, Inherited) {
         let mailbox = self.add_mailbox(host, key);
-        if !self.losses.includes(key) {
-            return (mailbox, Inherited::First);
+        let is_lost = self.losses.includes(key);
+        if is_lost || self.substitutes.may_have_ended(key) {
+            self.substitutes.handle_loss(host, key);
         }
-        self.substitutes.handle_loss(host, key);
-        (mailbox, Inherited::Lost)
+        (mailbox, if is_lost { Inherited::Lost } else { Inherited::First })
     }
 
     /// See [`Substitutes::handle_call`].
@@ -301,10 +305,13 @@ impl Ownership {
     }
 
     /// Returns `true` if `resume` brings a stray state with which its key should continue.
-    fn accepts_stray(&self, resume: &Resume) -> bool {
+    fn accepts_stray(&self, resume: &Resume, is_substitute: bool) -> bool {
         if let Some(Awaited { predecessor, .. }) = self.awaited.get(&resume.key) {
             // The holder has run the awaited state again, on the other side of a split.
             return predecessor.holder == resume.from && predecessor.token < resume.token;
+        }
+        if is_substitute && self.substitutes.may_have_ended(&resume.key) {
+            return false;
         }
         !self.mailboxes.contains_key(&resume.key) && self.may_continue_with(resume)
     }
@@ -319,7 +326,9 @@ impl Ownership {
     /// Records that the key's actor has ended for good. Only a partition that has had a loss lists such keys, because
     /// they would otherwise take memory in every cluster.
     fn record_end(&mut self, key: &Term) {
-        if self.losses.is_empty() {
+        if self.substitutes.includes(key) {
+            self.substitutes.set_ended(key, true);
+        } else if self.losses.is_empty() {
             self.ended = KeySet::of_all_keys();
         } else {
             self.ended.set(key, true);
@@ -329,6 +338,7 @@ impl Ownership {
     /// Lets the key take its predecessor's state as a stray one, should that still come.
     pub(super) fn expect_stray(&mut self, host: &Host, key: &Term) {
         self.substitutes.handle_loss(host, key);
+        self.substitutes.set_ended(key, false);
         self.ended.set(key, false);
     }
 
@@ -340,7 +350,7 @@ impl Ownership {
         is_substitute: bool,
         chunk: &[u8],
     ) -> ControlFlow<Answer, Inherited> {
-        if self.accepts_stray(resume) {
+        if self.accepts_stray(resume, is_substitute) {
             self.await_stray(host, resume, is_substitute);
         }
         let awaited = self.awaited.get_mut(&resume.key).filter(|awaited| awaited.is_for(resume));
@@ -431,8 +441,7 @@ impl Ownership {
         let mut appendix = Appendix {
             ended: self.ended,
             is_recovering: self.is_recovering,
-            serving: BTreeSet::new(),
-            substitutes: self.substitutes.into_keys(),
+            ..self.substitutes.into_appendix()
         };
         let mut actors = Vec::new();
         for (key, mailbox) in self.mailboxes {
@@ -453,6 +462,7 @@ impl Ownership {
             if source == Source::Stray {
                 // Its holder offers it again. If it were listed, the next owner would not wait for the holder's others.
                 appendix.ended.set(&key, false);
+                appendix.ended_substitutes.set(&key, false);
                 appendix.substitutes.remove(&key);
                 appendix.is_recovering = true;
                 directory.losses.set(&key, true);

@@ -158,14 +158,21 @@ impl Watcher {
     fn read_tenancy(&self, now: Duration) -> Tenancy {
         let host = &self.host;
         let holds_any = |table: &Table| table.owned() > 0 || table.has_any_leaving();
-        let has_actors = host.config.name.flavor == Flavor::Actors && holds_any(&host.table.lock());
+        let serves_actors = host.config.name.flavor == Flavor::Actors;
+        let has_actors = serves_actors && holds_any(&host.table.lock());
+        let is_forked = serves_actors && host.table.lock().is_forked();
         let is_handing_over = host.table.lock().is_handing_over();
         let mut failures = host.failures.lock();
         if !is_handing_over {
             failures.handle_rest(now);
         }
         failures.handle_timeout(now);
-        Tenancy { declined: failures.declined(), has_actors, fails_starts: failures.fails_starts() }
+        Tenancy {
+            declined: failures.declined(),
+            has_actors,
+            fails_starts: failures.fails_starts(),
+            is_forked,
+        }
     }
 
     fn read_inputs(&self, now: Duration) -> Inputs {
@@ -224,6 +231,7 @@ impl Watcher {
             misses_nodes: inputs.misses_nodes,
             minority: roster.is_minority(),
             outvoted_by: roster.outvoted_by(),
+            has_forked_member: roster.has_forked_member(),
             lease_expired: !roster.has_lease(now),
             outranked: roster.is_outranked(),
             bridges_actors: leaving.iter().any(|peer| roster.has_actors(peer)),

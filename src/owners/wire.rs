@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::Inherited;
 use crate::cache::Term;
@@ -125,6 +125,14 @@ pub(crate) struct Tenancy {
     pub(crate) has_actors: bool,
     /// True if the latest start of an actor there has failed.
     pub(crate) fails_starts: bool,
+    /// True while its side runs actors through a minority's takeover in which it took part. Release 0.1.3 neither sends
+    /// nor reads it, so it must end the message.
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "false_if_absent")]
+    pub(crate) is_forked: bool,
+}
+
+fn false_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    Ok(bool::deserialize(deserializer).unwrap_or(false))
 }
 
 /// Precedes a chunk of the state of an actor that has stopped. A chunk shorter than [`CHUNK_LEN`] is the last.

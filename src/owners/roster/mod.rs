@@ -265,6 +265,12 @@ impl Roster {
         tenancy.is_none_or(|tenancy| tenancy.fails_starts)
     }
 
+    /// See [`Tenancy::is_forked`].
+    pub(super) fn has_forked_member(&self) -> bool {
+        let mut tenancies = self.members.values().filter_map(|member| member.tenancy.as_ref());
+        tenancies.any(|tenancy| tenancy.is_forked)
+    }
+
     /// Returns `true` if the member has sent a status without a payload, as release 0.1.2 does.
     pub(super) fn runs_0_1_2(&self, peer: &Peer) -> bool {
         self.members.get(peer).is_some_and(|member| member.status.is_some() && member.tenancy.is_none())

@@ -17,6 +17,8 @@
 //! - A *rival* is another node with a later grant.
 //! - A node is *cut off* while it lacks the majority or its lease, has other options than the cluster, or is
 //!   superseded. It is *eligible* while it may make and support claims.
+//! - A minority that takes over *forks* the lines of owners. If its side later becomes the majority, it *promotes* them
+//!   to a majority's rank.
 //!
 //! # Invariants
 //! * A member that is claiming or owning does not answer "free". Two nodes that ask each other never both succeed.
@@ -80,6 +82,8 @@ pub(super) struct Facts {
     pub(super) minority: bool,
     /// The voters of which this side is a minority, if it is one.
     pub(super) outvoted_by: Option<Voters>,
+    /// True if a member reports that [`Table::is_forked`] holds there.
+    pub(super) has_forked_member: bool,
     /// True unless a majority has renewed this node's lease in time.
     pub(super) lease_expired: bool,
     /// True if nodes that this one has lost together with their bridge take over instead of it.
@@ -156,6 +160,8 @@ pub(crate) struct Table {
     minority_since: Option<Duration>,
     past: Past,
     fork: Option<Fork>,
+    /// True once this node has been on a side without a fork. Until then, a member's fork counts as its own.
+    has_been_unforked: bool,
     returns: Returns,
     clock: HybridClock,
     slots: BTreeMap<u32, Slot>,
@@ -189,6 +195,7 @@ impl Table {
             minority_since: None,
             past: Past::default(),
             fork: None,
+            has_been_unforked: false,
             returns: Returns::default(),
         }
     }
@@ -205,9 +212,20 @@ impl Table {
     /// Returns `true` if this node owns the partition through a minority's takeover, and its side has not been the
     /// majority since.
     pub(super) fn runs_as_minority(&self, partition: u32) -> bool {
-        let Some(fork) = &self.fork else { return false };
+        let Some(fork) = &self.fork else { return self.facts.has_forked_member && !self.has_been_unforked };
         let grant = self.slots.get(&partition).and_then(Slot::owned_grant);
         grant.is_some_and(|grant| fork.has_begun(partition, grant.branch))
+    }
+
+    /// Returns `true` while any partition's line stems from a fork in which this node took part.
+    pub(super) fn is_forked(&self) -> bool {
+        let Some(fork) = &self.fork else { return false };
+        self.branches().any(|(partition, branch)| fork.has_begun(partition, branch))
+    }
+
+    /// Returns the branch of each partition's latest grant.
+    fn branches(&self) -> impl Iterator<Item = (u32, u64)> {
+        self.slots.iter().filter_map(|(partition, slot)| Some((*partition, slot.latest()?.branch)))
     }
 
     /// Returns the node that must promote the partition from the branch `before`, while this side is the majority.
@@ -504,6 +522,7 @@ impl Table {
         self.update_has_met(&facts, now);
 
         let eligible = self.has_met && facts.complete && facts.may_own() && self.granted.have_ended(now);
+        self.has_been_unforked |= eligible && !facts.members.is_empty() && !facts.has_forked_member;
         if eligible == self.eligible && facts == self.facts {
             return false;
         }
@@ -536,8 +555,7 @@ impl Table {
             for slot in self.slots.values_mut() {
                 slot.fork();
             }
-            let branch_of = |(partition, slot): (&u32, &Slot)| Some((*partition, slot.latest()?.branch));
-            let branches = self.slots.iter().filter_map(branch_of).collect();
+            let branches = self.branches().collect();
             self.fork = self.facts.outvoted_by.clone().map(|voters| Fork::new(voters, branches));
         }
     }

@@ -163,8 +163,17 @@ fn the_hash_of_the_members() {
 #[test]
 fn the_payload_of_a_status() {
     let mut roster = Roster::new(peer("a"), &ServiceConfig::new("s"));
-    roster.handle_tenancy(Tenancy { declined: [3, 300].into(), has_actors: true, fails_starts: false });
+    roster.handle_tenancy(Tenancy { declined: [3, 300].into(), has_actors: true, ..Tenancy::default() });
     check_postcard("owners-status-payload", &[roster.status_payload(Duration::ZERO)]);
+}
+
+#[test]
+fn the_tenancy_of_a_forked_node() {
+    let tenancy = Tenancy { declined: [3].into(), has_actors: true, fails_starts: false, is_forked: true };
+    let bytes = postcard::to_stdvec(&tenancy).unwrap();
+    // Release 0.1.3 reads three fields.
+    assert_eq!(postcard::from_bytes(&bytes), Ok((vec![3_u32], true, false)));
+    check_postcard("owners-tenancy", &[tenancy]);
 }
 
 #[test]

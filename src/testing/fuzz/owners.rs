@@ -16,7 +16,10 @@ use crate::requests::wire::{decode, encode};
 pub fn owners_message(input: &[u8]) -> bool {
     expand_status(input);
     round_trip::<Outcome>(input);
-    round_trip::<StatusPayload>(input);
+    // Its last field is optional, so nothing can follow it.
+    if let Ok(payload) = postcard::from_bytes::<StatusPayload>(input) {
+        assert_eq!(postcard::from_bytes(&encode(&payload, b"")), Ok(payload));
+    }
     round_trip::<Directory>(input);
     round_trip::<Appendix>(input);
     round_trip::<CallId>(input);

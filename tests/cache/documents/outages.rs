@@ -28,20 +28,87 @@ async fn heal_in_steps(cluster: &Cluster, first: Option<(&str, &str)>) {
     cluster.heal().await;
 }
 
+/// Runs `fault` while the actors of the draining node `c` stop. Returns how many documents then have each number of edits.
+async fn edits_after_drain(fault: impl AsyncFnOnce(&mut Cluster)) -> BTreeMap<u32, i64> {
+    let mut cluster = cluster().await;
+    cluster.database.lock().save_time = SECOND;
+    let c = cluster.node("c");
+    let (_drained, ()) = tokio::join!(c.graceful_shutdown(60 * SECOND), async {
+        sleep(SECOND / 2).await;
+        fault(&mut cluster).await;
+    });
+    cluster.edits(KEYS).await
+}
+
 // Catches: a key that starts empty on its partition's new owner, and then wins together with that partition.
 #[tokio::test(start_paused = true)]
 async fn states_outlast_an_outage_during_a_drain() {
     for first in [None, Some(("a", "b")), Some(("a", "c"))] {
-        let cluster = cluster().await;
-        cluster.database.lock().save_time = SECOND;
-        let c = cluster.node("c");
-        let (drained, ()) = tokio::join!(c.graceful_shutdown(60 * SECOND), async {
-            sleep(SECOND / 2).await;
-            read_during_outage(&cluster, &["a", "b"]).await;
-            heal_in_steps(&cluster, first).await;
+        let edits = edits_after_drain(async |cluster| {
+            read_during_outage(cluster, &["a", "b"]).await;
+            heal_in_steps(cluster, first).await;
         });
-        assert_eq!(cluster.edits(KEYS).await, [(1, KEYS)].into(), "{first:?}: {drained:?}");
+        assert_eq!(edits.await, [(1, KEYS)].into(), "{first:?}");
     }
+}
+
+// Catches: the end of a minority's empty actor that counts as the end of the key's earlier state.
+#[tokio::test(start_paused = true)]
+async fn states_outlast_the_end_of_their_substitutes() {
+    for commands in [&[Command::Close][..], &[Command::Close, Command::Read]] {
+        let edits = edits_after_drain(async |cluster| {
+            let moving = cluster.keys_on("c");
+            read_during_outage(cluster, &[]).await;
+            for command in commands {
+                for name in ["a", "b"] {
+                    call_all(&cluster.node(name), moving.clone(), *command).await;
+                }
+            }
+            cluster.heal().await;
+        });
+        assert_eq!(edits.await, [(1, KEYS)].into(), "{commands:?}");
+    }
+}
+
+// Catches: a new node that takes its side for the majority, because it has not seen the takeover.
+#[tokio::test(start_paused = true)]
+async fn states_outlast_calls_on_nodes_that_join_a_minority() {
+    for seconds in [4, 14] {
+        let edits = edits_after_drain(async |cluster| {
+            cluster.split(&["a", "d"], &["b", "e"]);
+            cluster.split(&["c"], &["a", "b", "d", "e"]);
+            cluster.database.lock().save_time = Duration::ZERO;
+            sleep(seconds * SECOND).await;
+            cluster.join("d").await;
+            cluster.join("e").await;
+            sleep((20 - seconds) * SECOND).await;
+            for name in ["a", "b", "d", "e"] {
+                call_all(&cluster.node(name), 0..KEYS, Command::Read).await;
+            }
+            assert!(!cluster.keys_on("e").is_empty());
+            cluster.heal().await;
+        });
+        assert_eq!(edits.await, [(1, KEYS)].into(), "{seconds}");
+    }
+}
+
+// Catches: a key that has ended on the winning side, and continues with the state of the loser's substitute.
+#[tokio::test(start_paused = true)]
+async fn a_losing_substitute_does_not_revive_a_winning_one() {
+    let mut revived = 0;
+    for (closer, editor) in [("a", "b"), ("b", "a")] {
+        let cluster = cluster().await;
+        let orphans = cluster.keys_on("c");
+        cluster.crash("c").await;
+        read_during_outage(&cluster, &[]).await;
+        call_all(&cluster.node(closer), orphans.clone(), Command::Close).await;
+        call_all(&cluster.node(editor), orphans.clone(), Command::Edit).await;
+        cluster.heal().await;
+        let edits = call_all(&cluster.node("a"), orphans, Command::Read).await;
+        revived += edits.get(&1).unwrap_or(&0) - edits.get(&0).unwrap_or(&0);
+    }
+    // Each side wins the same keys in both runs.
+    assert_eq!(revived, 0);
 }
 
 #[tokio::test(start_paused = true)]
