@@ -29,12 +29,12 @@ pub(crate) struct Directory {
 impl Directory {
     /// Reads a partition's state. An empty directory has no bytes.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, Appendix)> {
-        let (directory, rest) = if bytes.is_empty() {
-            (Self::default(), bytes)
-        } else {
-            postcard::take_from_bytes(bytes).ok()?
-        };
-        let unknown = |_| Appendix { ended: KeySet::of_all_keys(), ..Appendix::default() };
+        let after_ends = Appendix { ended: KeySet::of_all_keys(), ..Appendix::default() };
+        if bytes.is_empty() {
+            return Some((Self::default(), after_ends));
+        }
+        let (directory, rest) = postcard::take_from_bytes(bytes).ok()?;
+        let unknown = |_| Appendix { ended_apart: KeySet::of_all_keys(), ..after_ends };
         Some((directory, postcard::from_bytes(rest).unwrap_or_else(unknown)))
     }
 
@@ -55,11 +55,7 @@ pub(super) fn merge(winner: &mut Inherited, holder: &Peer, loser: &[u8]) -> Vec<
         let continues = match listed.get(&key) {
             // The holder has run the listed state again, or an earlier claim has merged it.
             Some(rival) => rival.holder == actor.holder && rival.token <= actor.token,
-            None if their_appendix.substitutes.contains(&key)
-                && appendix.ended_substitutes.includes(&key) =>
-            {
-                false
-            }
+            None if their_appendix.substitutes.contains(&key) => !appendix.ended_apart.includes(&key),
             None => !appendix.ended.includes(&key),
         };
         if continues {
@@ -79,7 +75,8 @@ pub(super) fn merge(winner: &mut Inherited, holder: &Peer, loser: &[u8]) -> Vec<
 /// Follows a [`Directory`]. Release 0.1.3 neither writes nor reads it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Appendix {
-    /// The keys whose actors may have ended in this line of owners. A state from another line must not revive them.
+    /// The keys whose actors, other than substitutes, may have ended in this line of owners. An earlier state must not
+    /// revive them.
     pub(crate) ended: KeySet,
     /// True while states from another line may be on their way. No key starts without a state then.
     pub(crate) is_recovering: bool,
@@ -87,8 +84,9 @@ pub(crate) struct Appendix {
     pub(crate) serving: BTreeSet<u64>,
     /// The listed keys whose actors are [substitutes](super::substitutes).
     pub(crate) substitutes: BTreeSet<Term>,
-    /// The keys whose substitutes may have ended. Unlike `ended`, this rules out only another line's substitutes.
-    pub(crate) ended_substitutes: KeySet,
+    /// The keys whose actors may have ended while another line could run. Only these rule out that line's substitutes,
+    /// which have started after all other ends.
+    pub(crate) ended_apart: KeySet,
 }
 
 /// An actor that is stopping under an earlier owner. The next actor of its key must wait for it.
@@ -189,7 +187,7 @@ mod tests {
             is_recovering: false,
             serving: [9].into(),
             substitutes: ["k".into()].into(),
-            ended_substitutes: KeySet { by_default: false, exceptions: [6].into() },
+            ended_apart: KeySet { by_default: false, exceptions: [6].into() },
         };
         // Release 0.1.3 reads only the directory, and its own says nothing of ended actors.
         assert_eq!(postcard::from_bytes(&directory.encode(&appendix)), Ok(directory.clone()));

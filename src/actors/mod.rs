@@ -28,12 +28,13 @@
 //! An actor that has lost gets [`MajorityLost`](StopReason::MajorityLost) and 1 s to end, while its partition waits.
 //!
 //! An actor that a minority has started with [`Lost`](Start::Lost) yields to its key's earlier state on any side, until
-//! a majority has taken over and called it. That holds also if it has ended meanwhile. A side counts as a majority once
-//! it has more than half of the former voters, or only new nodes.
+//! a majority has taken over and called it. That holds also if it has ended meanwhile, and its calls wait during a heal.
+//! A minority takes over as a majority 6 s after it has regained most of its former voters, or once it has only new
+//! nodes. Until then, its calls are a minority's.
 //!
-//! The loser's state is dropped if the key may have *ended* on the winning side, because it must not be revived. Ends
-//! are recorded by key only after a takeover, and for up to 1,024 keys of a partition. Any other end counts for all keys
-//! of its partition.
+//! The loser's state is dropped if the key may have *ended* on the winning side, because it must not be revived. A
+//! partition records the ends of up to 1,024 keys while a node is missing or after a takeover. Any other end counts for
+//! all its keys, but an end before the split does not count against an actor that the minority has started.
 //!
 //! # Failing code
 //!
@@ -63,9 +64,9 @@
 //!
 //! * Keys are spread over 64 partitions, of which each node has an equal share, give or take one. Beyond 20 nodes, set
 //!   more [`partitions`](crate::owners::ServiceConfig::partitions) from the start.
-//! * An idle actor takes less than 2 KiB beside its own future, and a stopped one nothing. After a loss, a partition
-//!   remembers the hashes of up to 1,024 keys whose actors have ended since. Beyond that, keys can get `Lost` more than
-//!   once.
+//! * An idle actor takes less than 2 KiB beside its own future, and a stopped one nothing. After a loss or while a node is
+//!   missing, a partition remembers the hashes of up to 1,024 keys whose actors end. Beyond that, keys can get `Lost`
+//!   more than once.
 //! * Messages and replies are limited by `max_payload_len`, and share the [budgets of calls](crate::owners#limits). A
 //!   node also queues up to 64 MiB of one-way messages for each kind of actor, and up to 24 MiB for one key. Each
 //!   counts with 2 KiB beside its size.

@@ -41,6 +41,8 @@ struct Awaited {
     bytes: Vec<u8>,
     /// If no actor has started with the state since an earlier move, the token of the first ownership that got it.
     unused_since: Option<u64>,
+    /// The offers that wait for the predecessor to stop, because they replace it.
+    challengers: Gauge,
     /// Counts the successor as running, so that a shutdown waits for it.
     _counted: Option<Held>,
 }
@@ -81,12 +83,16 @@ impl Ownership {
         };
         let is_intact =
             directory.is_some() && matches!(acquired.state, Inherited::First | Inherited::HandedOver(_));
-        let (Directory { mut leaving, mut losses, drops }, appendix) = directory.unwrap_or_default();
+        let (Directory { mut leaving, mut losses, drops }, mut appendix) = directory.unwrap_or_default();
         if host.breaks(Mutation::SuccessorStartsEarly) {
             leaving.clear();
         }
         if !is_intact && !host.breaks(Mutation::ActorNotTold) {
             losses = KeySet::of_all_keys();
+        }
+        let is_recovering = appendix.is_recovering || !is_intact;
+        if !is_recovering && !host.may_have_rival(acquired.partition.get()) {
+            appendix.ended_apart = KeySet::default();
         }
         let mut owned = Self {
             partition: acquired.partition.get(),
@@ -99,11 +105,11 @@ impl Ownership {
             substitutes: Substitutes::new(
                 acquired.partition.get(),
                 appendix.substitutes,
-                appendix.ended_substitutes,
+                appendix.ended_apart,
             ),
             arrivals: Gauge::default(),
             is_closing: false,
-            is_recovering: appendix.is_recovering || !is_intact,
+            is_recovering,
         };
         for (key, mut predecessor) in leaving {
             predecessor.is_partial |= !is_intact;
@@ -160,6 +166,11 @@ impl Ownership {
         self.awaited.get(&resume.key).is_some_and(|awaited| awaited.is_for(resume))
     }
 
+    /// Returns `true` while an earlier state is about to replace the one that the key awaits.
+    pub(super) fn is_outranked(&self, key: &Term) -> bool {
+        self.awaited.get(key).is_some_and(|awaited| awaited.challengers.get() > 0)
+    }
+
     /// Returns the nodes from which states have yet to arrive.
     pub(super) fn holders(&self) -> BTreeSet<Peer> {
         self.awaited.values().map(|awaited| awaited.predecessor.holder.clone()).collect()
@@ -196,6 +207,12 @@ impl Ownership {
                 return Outcome::NotOwner;
             }
         }
+        // The earlier state may be about to replace the substitute, and with it the effect of this call.
+        if self.substitutes.includes(&envelope.key)
+            && (self.is_recovering || host.may_regain_states(self.partition, &envelope.from))
+        {
+            return Outcome::Busy;
+        }
         // The predecessor's mailbox checks the order.
         if self.serving_predecessor(&envelope.key).is_some() {
             return Outcome::Replied;
@@ -224,8 +241,10 @@ impl Ownership {
             self.add_mailbox(host, &key);
         }
         let _counted = host.driver.extension().map(Actors::begin_actor);
-        self.awaited
-            .insert(key, Awaited { predecessor, source, bytes: Vec::new(), unused_since: None, _counted });
+        let challengers = Gauge::default();
+        let awaited =
+            Awaited { predecessor, source, bytes: Vec::new(), unused_since: None, challengers, _counted };
+        self.awaited.insert(key, awaited);
     }
 
     /// Creates the key's mailbox. During a shutdown of all serving nodes, its actor is asked to stop from the start.
@@ -250,21 +269,22 @@ impl Ownership {
 
     /// See [`Substitutes::handle_call`].
     pub(super) fn handle_call(&mut self, host: &Host, key: &Term) {
-        if !self.is_recovering {
+        // A call that waits for the state may be the earlier state's.
+        if !self.is_outranked(key) {
             self.substitutes.handle_call(host, key);
         }
     }
 
     /// If the state in `resume` outranks its key's substitute, makes the calls wait and returns the substitute, which
-    /// must stop first. `stop` gets its mailbox if it runs under this ownership.
+    /// must stop first. `stop` gets its mailbox if it runs under this ownership. Its state is refused while the guard lives.
     pub(super) fn outrank_substitute(
         &mut self,
         host: &Arc<Host>,
         resume: &Resume,
         stop: impl FnOnce(Arc<Mailbox>),
-    ) -> Option<Predecessor> {
+    ) -> Option<(Predecessor, Held)> {
         let key = &resume.key;
-        if !self.substitutes.includes(key) || self.awaits(resume) || !self.may_continue_with(resume) {
+        if !self.substitutes.includes(key) || self.awaits(resume) || !self.may_continue_with(resume, false) {
             return None;
         }
         if !self.awaited.contains_key(key) {
@@ -274,7 +294,7 @@ impl Ownership {
             self.await_predecessor(host, key.clone(), own, Source::Stopping);
         }
         self.stop_passing(key);
-        self.awaited.get(key).map(|awaited| awaited.predecessor.clone())
+        self.awaited.get(key).map(|awaited| (awaited.predecessor.clone(), awaited.challengers.hold()))
     }
 
     /// Awaits the state in `resume` instead of that of `substitute`, which has stopped. Returns `false` if the key has
@@ -300,8 +320,11 @@ impl Ownership {
     }
 
     /// Returns `true` if `resume` brings a state, and would not revive a key that has ended.
-    fn may_continue_with(&self, resume: &Resume) -> bool {
-        matches!(resume.kind, Kind::HandedOver | Kind::Partial) && !self.ended.includes(&resume.key)
+    fn may_continue_with(&self, resume: &Resume, is_substitute: bool) -> bool {
+        let key = &resume.key;
+        let has_ended =
+            if is_substitute { self.substitutes.may_have_ended(key) } else { self.ended.includes(key) };
+        matches!(resume.kind, Kind::HandedOver | Kind::Partial) && !has_ended
     }
 
     /// Returns `true` if `resume` brings a stray state with which its key should continue.
@@ -310,10 +333,7 @@ impl Ownership {
             // The holder has run the awaited state again, on the other side of a split.
             return predecessor.holder == resume.from && predecessor.token < resume.token;
         }
-        if is_substitute && self.substitutes.may_have_ended(&resume.key) {
-            return false;
-        }
-        !self.mailboxes.contains_key(&resume.key) && self.may_continue_with(resume)
+        !self.mailboxes.contains_key(&resume.key) && self.may_continue_with(resume, is_substitute)
     }
 
     /// Makes the key's calls wait here, because its predecessor no longer takes them.
@@ -323,12 +343,17 @@ impl Ownership {
         }
     }
 
-    /// Records that the key's actor has ended for good. Only a partition that has had a loss lists such keys, because
-    /// they would otherwise take memory in every cluster.
-    fn record_end(&mut self, key: &Term) {
-        if self.substitutes.includes(key) {
+    /// Records that the key's actor has ended for good. Such keys are listed only during a fault and after a loss,
+    /// because they would otherwise take memory in every cluster.
+    fn record_end(&mut self, Mailbox { host, key, .. }: &Mailbox) {
+        let is_substitute = self.substitutes.includes(key);
+        if is_substitute || self.is_recovering || host.may_have_rival(self.partition) {
             self.substitutes.set_ended(key, true);
-        } else if self.losses.is_empty() {
+        }
+        if is_substitute {
+            return;
+        }
+        if self.losses.is_empty() {
             self.ended = KeySet::of_all_keys();
         } else {
             self.ended.set(key, true);
@@ -374,7 +399,7 @@ impl Ownership {
     /// Forgets a key that has no state to keep, unless calls wait for it. Returns `true` if it did.
     pub(super) fn remove_if_unused(&mut self, mailbox: &Mailbox, state: &Inherited) -> bool {
         if *state == Inherited::First {
-            self.record_end(&mailbox.key);
+            self.record_end(mailbox);
         }
         let is_unused = mailbox.queue.is_empty();
         if is_unused {
@@ -396,7 +421,7 @@ impl Ownership {
         let Some(awaited) = self.awaited.remove(key) else { return };
         let Some(mailbox) = self.mailboxes.get(key).cloned() else { return };
         if state == Inherited::First {
-            self.record_end(key);
+            self.record_end(&mailbox);
         }
         let state = match state {
             Inherited::First if awaited.predecessor.is_partial => Inherited::Lost,
@@ -462,7 +487,7 @@ impl Ownership {
             if source == Source::Stray {
                 // Its holder offers it again. If it were listed, the next owner would not wait for the holder's others.
                 appendix.ended.set(&key, false);
-                appendix.ended_substitutes.set(&key, false);
+                appendix.ended_apart.set(&key, false);
                 appendix.substitutes.remove(&key);
                 appendix.is_recovering = true;
                 directory.losses.set(&key, true);
@@ -474,7 +499,8 @@ impl Ownership {
             appendix.serving.insert(self.token);
         }
         // An empty directory has no bytes, because the drain of the last node would report them as a discarded state.
-        if directory == Directory::default() {
+        let needs_appendix = !appendix.ended_apart.is_empty() && reason != StopReason::Shutdown;
+        if directory == Directory::default() && !needs_appendix {
             return if appendix.ended.is_empty() {
                 Inherited::First
             } else {

@@ -13,7 +13,7 @@ use crate::owners::host::Host;
 pub(super) struct Substitutes {
     partition: u32,
     keys: BTreeSet<Term>,
-    /// See [`Appendix::ended_substitutes`].
+    /// See [`Appendix::ended_apart`].
     ended: KeySet,
 }
 
@@ -49,19 +49,16 @@ impl Substitutes {
         }
     }
 
-    /// Makes a substitute final if this call is a majority's, and no heal is in progress.
+    /// Makes a substitute final if this call is a majority's.
     pub(super) fn handle_call(&mut self, host: &Host, key: &Term) {
-        if !self.includes(key) {
-            return;
-        }
-        if !host.runs_as_minority(self.partition)
-            && !host.may_regain_states(self.partition, host.driver.node.me())
-        {
+        if self.includes(key) && !host.runs_as_minority(self.partition) {
             self.keys.remove(key);
+            // Its end will go unrecorded, and its former holder may repeat the offer.
+            self.ended.set(key, true);
         }
     }
 
     pub(super) fn into_appendix(self) -> Appendix {
-        Appendix { substitutes: self.keys, ended_substitutes: self.ended, ..Appendix::default() }
+        Appendix { substitutes: self.keys, ended_apart: self.ended, ..Appendix::default() }
     }
 }

@@ -176,7 +176,7 @@ impl ActorTenant {
     /// Otherwise returns `Refused`, and the holder offers the state again.
     fn conclude(&self, resume: &Resume, act: impl FnOnce(&mut Ownership)) -> Answer {
         let concluded = self.with_owned(self.partition_of(&resume.key), |owned| {
-            if !owned.awaits(resume) {
+            if !owned.awaits(resume) || owned.is_outranked(&resume.key) {
                 return Answer::Refused;
             }
             act(owned);
@@ -194,8 +194,8 @@ impl ActorTenant {
         };
         let outranked =
             self.with_owned(partition, |owned| owned.outrank_substitute(&self.host, resume, stop));
-        let substitute = match outranked {
-            Some(Some(substitute)) => substitute,
+        let (substitute, _challenge) = match outranked {
+            Some(Some(outranked)) => outranked,
             Some(None) => return true,
             None => return false,
         };

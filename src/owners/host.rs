@@ -149,6 +149,14 @@ impl Host {
         self.table.lock().may_regain_states(partition, is_reached, self.driver.now())
     }
 
+    /// Returns `true` if another side of a split may run the partition, or has yet to merge it.
+    pub(crate) fn may_have_rival(&self, partition: u32) -> bool {
+        let misses_nodes = !self.table.lock().facts().missing.is_empty();
+        misses_nodes
+            || self.runs_as_minority(partition)
+            || self.may_regain_states(partition, self.driver.node.me())
+    }
+
     /// See [`Table::runs_as_minority`].
     pub(crate) fn runs_as_minority(&self, partition: u32) -> bool {
         self.table.lock().runs_as_minority(partition)

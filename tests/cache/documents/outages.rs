@@ -175,3 +175,41 @@ async fn the_later_of_two_majorities_wins() {
     }
     assert!(results.iter().all(|(before, after)| before == after), "{results:?}");
 }
+
+// Catches: a substitute that acknowledges a call after the heal, just before the earlier state replaces it.
+#[tokio::test(start_paused = true)]
+async fn edits_after_a_heal_reach_the_state_that_continues() {
+    for millis in [20, 550] {
+        let edits = edits_after_drain(async |cluster| {
+            let staying = [cluster.keys_on("a"), cluster.keys_on("b")].concat();
+            let moving = cluster.keys_on("c");
+            read_during_outage(cluster, &["a", "b"]).await;
+            cluster.database.lock().save_time = SECOND / 2;
+            cluster.network.heal_all();
+            sleep(millis * MILLI).await;
+            call_all(&cluster.node("a"), moving, Command::Edit).await;
+            call_all(&cluster.node("a"), staying, Command::Edit).await;
+            sleep(5 * SECOND).await;
+        });
+        assert_eq!(edits.await, [(2, KEYS)].into(), "{millis}");
+    }
+}
+
+// Catches: an end that counts for the other keys of its partition, or for an actor that a minority starts later.
+#[tokio::test(start_paused = true)]
+async fn a_minoritys_new_actors_yield_only_to_ends_of_their_keys_during_the_split() {
+    for (closed_before, closed_during) in [(0..KEYS, 0..0), (0..20, 20..KEYS), (0..20, 20..25)] {
+        let cluster = cluster().await;
+        let a = cluster.node("a");
+        call_all(&a, closed_before.clone(), Command::Close).await;
+        cluster.split(&["c"], &NODES);
+        sleep(16 * SECOND).await;
+        call_all(&cluster.node("c"), 0..2 * KEYS, Command::Edit).await;
+        call_all(&a, closed_during.clone(), Command::Close).await;
+        cluster.heal().await;
+        let kept = call_all(&a, closed_before.clone().chain(KEYS..2 * KEYS), Command::Read).await;
+        assert_eq!(kept, [(1, closed_before.end + KEYS)].into(), "{closed_during:?}");
+        let closed = call_all(&a, closed_during, Command::Read).await;
+        assert!(closed.keys().all(|edits| *edits == 0), "{closed:?}");
+    }
+}
