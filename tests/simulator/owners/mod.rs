@@ -157,6 +157,12 @@ fn the_earlier_states_win_if_a_failed_drain_leaves_no_majority() {
     pass(Subject::Actors, Scenario::NewNames, 1_798_726_090);
 }
 
+// Catches: a vote that ends with the drain's timeout, which here comes 3 ms after the node has noticed the split.
+#[test]
+fn a_failed_drain_still_drops_a_missing_voter() {
+    pass(Subject::Service, Scenario::NewNames, 1_798_824_878);
+}
+
 // Catches: states that a failed start drops, and partitions that stay where they cannot start.
 #[test]
 fn a_failing_node_fails_no_call_and_loses_nothing() {

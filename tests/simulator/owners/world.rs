@@ -27,6 +27,8 @@ const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 /// A node that calls and does not serve.
 const GATEWAY: &str = "gateway";
 const MINORITY_GRACE: Duration = Duration::from_secs(10);
+/// The time in which a majority drops a missing voter, once a node drains.
+const VOTE_TIME: Duration = Duration::from_millis(500);
 /// The nodes that form a cluster of their own.
 const NEWCOMERS: [&str; 2] = ["0", "z"];
 /// The longest wait of an ordinary key in a planned change. The slow key alone takes longer to stop.
@@ -586,12 +588,17 @@ impl World {
     }
 
     /// True if `stopping` leaves two voters, before it has noticed that the lower one is cut off. That one would win the
-    /// tie, but does not learn of the stop.
-    fn leaves_no_majority(&self, stopping: &Muster) -> bool {
+    /// tie, but does not learn of the stop. If `stopping` has noticed, this waits for the vote that drops that voter,
+    /// because a stop during the vote leaves it open whether a majority remains.
+    async fn leaves_no_majority(&self, stopping: &Muster) -> bool {
         let voters: Vec<&str> = self.nodes.borrow().keys().copied().filter(|name| *name != GATEWAY).collect();
         let [lower, _] = voters[..] else { return false };
         let is_cut_off = matches!(&self.oracle.lock().winner, Winner::Side(side) if !side.contains(&lower));
-        is_cut_off && stopping.connected().iter().any(|peer| peer.node.as_str() == lower)
+        let has_noticed = stopping.connected().iter().all(|peer| peer.node.as_str() != lower);
+        if is_cut_off && has_noticed {
+            sleep(VOTE_TIME).await;
+        }
+        is_cut_off && !has_noticed
     }
 
     async fn drain(self: Rc<Self>, name: &'static str, dice: Dice) {
@@ -615,11 +622,11 @@ impl World {
         let has_only_lost = |left: &DrainTimeout| left.caches.is_empty() && left.lost_states > 0;
         // The bad keys fail their drains. The oracle sees whether another key has lost its state.
         let has_failed = has_failed && self.scenario != Scenario::BadKeys;
+        if has_failed && self.leaves_no_majority(&muster).await {
+            self.oracle.lock().winner = Winner::Continued;
+        }
         if has_failed && !drained.as_ref().is_err_and(has_only_lost) {
             self.oracle.lock().crash(name);
-        }
-        if has_failed && self.leaves_no_majority(&muster) {
-            self.oracle.lock().winner = Winner::Continued;
         }
         if has_failed && (is_lasting || self.scenario.is_planned()) {
             self.oracle.lock().fail(format!("stuck: the drain of {name}"));
