@@ -82,8 +82,11 @@ impl Offers {
     /// Sends the state to `owner` in chunks, and returns the answer to the last chunk that was sent.
     async fn offer(&self, mailbox: &Mailbox, owner: &Peer, kind: Kind, bytes: &Bytes) -> Answer {
         let Mailbox { host, key, token, .. } = mailbox;
-        let is_substitute = mailbox.rank() == Rank::Substitute && supports_turns(&host.driver, &owner.node);
-        let message = if is_substitute { Control::ResumeSubstitute } else { Control::Resume };
+        let rank = if supports_turns(&host.driver, &owner.node) { mailbox.rank() } else { Rank::Regular };
+        let message = |resume| match rank {
+            Rank::Substitute { since } => Control::ResumeSubstitute { resume, since },
+            Rank::Regular | Rank::Replaced => Control::Resume(resume),
+        };
         let mut offset = 0;
         loop {
             let chunk = &bytes[offset..bytes.len().min(offset + CHUNK_LEN)];

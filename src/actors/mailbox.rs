@@ -44,7 +44,8 @@ struct Caller {
 pub(super) enum Rank {
     #[default]
     Regular,
-    Substitute,
+    /// See [`Substitutes::since`](super::substitutes::Substitutes::since).
+    Substitute { since: u64 },
     /// A substitute whose own ownership continues with another state.
     Replaced,
 }

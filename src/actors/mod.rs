@@ -33,8 +33,10 @@
 //! nodes. Until then, its calls are a minority's.
 //!
 //! The loser's state is dropped if the key may have *ended* on the winning side, because it must not be revived. A
-//! partition records the ends of up to 1,024 keys while a node is missing or after a takeover. Any other end counts for
-//! all its keys, but an end before the split does not count against an actor that the minority has started.
+//! partition lists the ends of up to 1,024 keys once it has had a loss or a takeover. Any other end counts for all its keys.
+//! Against an actor that a minority has started, only the ends after that minority's takeover count, by the clock of the
+//! fencing tokens, and the latest 1,024 of them only for their own keys. Release 0.1.3 lists none, so all keys may have
+//! ended while it owned the partition.
 //!
 //! # Failing code
 //!
@@ -64,9 +66,10 @@
 //!
 //! * Keys are spread over 64 partitions, of which each node has an equal share, give or take one. Beyond 20 nodes, set
 //!   more [`partitions`](crate::owners::ServiceConfig::partitions) from the start.
-//! * An idle actor takes less than 2 KiB beside its own future, and a stopped one nothing. After a loss or while a node is
-//!   missing, a partition remembers the hashes of up to 1,024 keys whose actors end. Beyond that, keys can get `Lost`
-//!   more than once.
+//! * An idle actor takes less than 2 KiB beside its own future, and a stopped one nothing. After a fault or an upgrade
+//!   from 0.1.3, a partition keeps up to three lists of 1,024 hashes of keys whose actors have ended. Beyond that, keys
+//!   can get `Lost` more than once. It also keeps the hash of each key whose state has gone missing in a move, until that
+//!   key ends.
 //! * Messages and replies are limited by `max_payload_len`, and share the [budgets of calls](crate::owners#limits). A
 //!   node also queues up to 64 MiB of one-way messages for each kind of actor, and up to 24 MiB for one key. Each
 //!   counts with 2 KiB beside its size.
@@ -77,7 +80,7 @@
 // Actors build on `owners`, whose claims, leases and tokens they use. `tenant` connects the two, `ownership` holds the
 // keys of one owned partition, and `directory` lists them for the next owner. `task` runs the actors of one key,
 // `mailbox` orders their calls, and `context` is the actor's end of the mailbox. `handle` is the callers' end.
-// `turns` paces a move, and `hand_over` sends the states.
+// `turns` paces a move, and `hand_over` sends the states. `ends` and `substitutes` rank a key's states after a split.
 //
 // Terms, beside those above and in `owners/mod.rs`:
 //
@@ -87,10 +90,12 @@
 // * A *substitute* is an actor that a minority has started without its key's state, or a successor of one.
 mod context;
 pub(crate) mod directory;
+mod ends;
 mod error;
 mod extension;
 mod hand_over;
 mod handle;
+mod key_set;
 mod mailbox;
 mod ownership;
 mod program;

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
-use super::directory::{Appendix, Directory, Drops, KeySet, Predecessor};
+use super::directory::{Appendix, Directory, Drops, Predecessor};
+use super::ends::Ends;
+use super::key_set::KeySet;
 use super::mailbox::{Mailbox, Rank};
 use super::substitutes::Substitutes;
 use super::{Actors, StopReason};
@@ -63,8 +63,7 @@ pub(super) struct Ownership {
     awaited: BTreeMap<Term, Awaited>,
     losses: KeySet,
     drops: Drops,
-    /// See [`Appendix::ended`].
-    ended: KeySet,
+    ends: Ends,
     substitutes: Substitutes,
     /// The states that have arrived, and with which no actor has started yet.
     arrivals: Gauge,
@@ -91,8 +90,9 @@ impl Ownership {
             losses = KeySet::of_all_keys();
         }
         let is_recovering = appendix.is_recovering || !is_intact;
-        if !is_recovering && !host.may_have_rival(acquired.partition.get()) {
-            appendix.ended_apart = KeySet::default();
+        appendix.ends.handle_ownership(acquired.token);
+        if is_recovering {
+            appendix.ends.handle_fault();
         }
         let mut owned = Self {
             partition: acquired.partition.get(),
@@ -101,12 +101,8 @@ impl Ownership {
             awaited: BTreeMap::new(),
             losses,
             drops,
-            ended: appendix.ended,
-            substitutes: Substitutes::new(
-                acquired.partition.get(),
-                appendix.substitutes,
-                appendix.ended_apart,
-            ),
+            ends: appendix.ends,
+            substitutes: appendix.substitutes,
             arrivals: Gauge::default(),
             is_closing: false,
             is_recovering,
@@ -261,17 +257,25 @@ impl Ownership {
     pub(super) fn add_key(&mut self, host: &Arc<Host>, key: &Term) -> (Arc<Mailbox>, Inherited) {
         let mailbox = self.add_mailbox(host, key);
         let is_lost = self.losses.includes(key);
-        if is_lost || self.substitutes.may_have_ended(key) {
-            self.substitutes.handle_loss(host, key);
+        if is_lost || self.ends.has_end_after(key, 0) {
+            self.handle_loss(host, key);
         }
         (mailbox, if is_lost { Inherited::Lost } else { Inherited::First })
     }
 
-    /// See [`Substitutes::handle_call`].
+    /// Handles a key that continues without a state which another node may have.
+    fn handle_loss(&mut self, host: &Host, key: &Term) {
+        if host.runs_as_minority(self.partition) {
+            self.substitutes.set(key, Some(self.token));
+        }
+    }
+
+    /// Makes the key's substitute final if this call is a majority's.
     pub(super) fn handle_call(&mut self, host: &Host, key: &Term) {
         // A call that waits for the state may be the earlier state's.
-        if !self.is_outranked(key) {
-            self.substitutes.handle_call(host, key);
+        if self.substitutes.includes(key) && !self.is_outranked(key) && !host.runs_as_minority(self.partition)
+        {
+            self.substitutes.set(key, None);
         }
     }
 
@@ -284,7 +288,7 @@ impl Ownership {
         stop: impl FnOnce(Arc<Mailbox>),
     ) -> Option<(Predecessor, Held)> {
         let key = &resume.key;
-        if !self.substitutes.includes(key) || self.awaits(resume) || !self.may_continue_with(resume, false) {
+        if !self.substitutes.includes(key) || self.awaits(resume) || !self.may_continue_with(resume, None) {
             return None;
         }
         if !self.awaited.contains_key(key) {
@@ -308,32 +312,31 @@ impl Ownership {
         let is_awaited =
             self.awaited.get(&resume.key).is_some_and(|awaited| awaited.predecessor == *substitute);
         if is_awaited {
-            self.await_stray(host, resume, false);
+            self.await_stray(host, resume, None);
         }
         is_awaited
     }
 
-    fn await_stray(&mut self, host: &Arc<Host>, resume: &Resume, is_substitute: bool) {
+    fn await_stray(&mut self, host: &Arc<Host>, resume: &Resume, substitute_since: Option<u64>) {
         let predecessor = Predecessor { holder: resume.from.clone(), token: resume.token, is_partial: true };
         self.await_predecessor(host, resume.key.clone(), predecessor, Source::Stray);
-        self.substitutes.set(&resume.key, is_substitute);
+        self.substitutes.set(&resume.key, substitute_since);
+        self.ends.handle_fault();
     }
 
     /// Returns `true` if `resume` brings a state, and would not revive a key that has ended.
-    fn may_continue_with(&self, resume: &Resume, is_substitute: bool) -> bool {
-        let key = &resume.key;
-        let has_ended =
-            if is_substitute { self.substitutes.may_have_ended(key) } else { self.ended.includes(key) };
-        matches!(resume.kind, Kind::HandedOver | Kind::Partial) && !has_ended
+    fn may_continue_with(&self, resume: &Resume, substitute_since: Option<u64>) -> bool {
+        matches!(resume.kind, Kind::HandedOver | Kind::Partial)
+            && !self.ends.rule_out(&resume.key, substitute_since)
     }
 
     /// Returns `true` if `resume` brings a stray state with which its key should continue.
-    fn accepts_stray(&self, resume: &Resume, is_substitute: bool) -> bool {
+    fn accepts_stray(&self, resume: &Resume, substitute_since: Option<u64>) -> bool {
         if let Some(Awaited { predecessor, .. }) = self.awaited.get(&resume.key) {
             // The holder has run the awaited state again, on the other side of a split.
             return predecessor.holder == resume.from && predecessor.token < resume.token;
         }
-        !self.mailboxes.contains_key(&resume.key) && self.may_continue_with(resume, is_substitute)
+        !self.mailboxes.contains_key(&resume.key) && self.may_continue_with(resume, substitute_since)
     }
 
     /// Makes the key's calls wait here, because its predecessor no longer takes them.
@@ -343,28 +346,25 @@ impl Ownership {
         }
     }
 
-    /// Records that the key's actor has ended for good. Such keys are listed only during a fault and after a loss,
-    /// because they would otherwise take memory in every cluster.
+    fn check_for_rival(&mut self, host: &Host) {
+        if host.may_have_rival(self.partition) {
+            self.ends.handle_fault();
+        }
+    }
+
+    /// Records that the key's actor has ended for good.
     fn record_end(&mut self, Mailbox { host, key, .. }: &Mailbox) {
-        let is_substitute = self.substitutes.includes(key);
-        if is_substitute || self.is_recovering || host.may_have_rival(self.partition) {
-            self.substitutes.set_ended(key, true);
-        }
-        if is_substitute {
-            return;
-        }
-        if self.losses.is_empty() {
-            self.ended = KeySet::of_all_keys();
-        } else {
-            self.ended.set(key, true);
+        self.check_for_rival(host);
+        self.ends.bar_substitutes(key, host.clock());
+        if !self.substitutes.includes(key) {
+            self.ends.bar_states(key, !self.losses.is_empty());
         }
     }
 
     /// Lets the key take its predecessor's state as a stray one, should that still come.
     pub(super) fn expect_stray(&mut self, host: &Host, key: &Term) {
-        self.substitutes.handle_loss(host, key);
-        self.substitutes.set_ended(key, false);
-        self.ended.set(key, false);
+        self.ends.expect(key, self.substitutes.since(key));
+        self.handle_loss(host, key);
     }
 
     /// Adds a chunk to a state, and returns the state once it is whole. Until then, it returns the answer to the chunk.
@@ -372,11 +372,11 @@ impl Ownership {
         &mut self,
         host: &Arc<Host>,
         resume: &Resume,
-        is_substitute: bool,
+        substitute_since: Option<u64>,
         chunk: &[u8],
     ) -> ControlFlow<Answer, Inherited> {
-        if self.accepts_stray(resume, is_substitute) {
-            self.await_stray(host, resume, is_substitute);
+        if self.accepts_stray(resume, substitute_since) {
+            self.await_stray(host, resume, substitute_since);
         }
         let awaited = self.awaited.get_mut(&resume.key).filter(|awaited| awaited.is_for(resume));
         let Some(awaited) = awaited else { return ControlFlow::Break(Answer::Unexpected) };
@@ -404,7 +404,7 @@ impl Ownership {
         let is_unused = mailbox.queue.is_empty();
         if is_unused {
             self.mailboxes.remove(&mailbox.key);
-            self.substitutes.set(&mailbox.key, false);
+            self.substitutes.set(&mailbox.key, None);
             self.losses.set(&mailbox.key, *state == Inherited::Lost);
         }
         is_unused
@@ -456,23 +456,21 @@ impl Ownership {
 
     /// Returns the directory for the next owner as the partition's state. `stop` gets the mailboxes of the actors, and
     /// returns `true` if some of them keep serving for now.
-    pub(super) fn release(
-        mut self,
-        me: &Peer,
-        reason: StopReason,
-        stop: impl FnOnce(Vec<Arc<Mailbox>>) -> bool,
-    ) -> Inherited {
+    pub(super) fn release(mut self, host: &Host, stop: impl FnOnce(Vec<Arc<Mailbox>>) -> bool) -> Inherited {
+        self.check_for_rival(host);
+        let me = host.driver.node.me();
         let mut directory = Directory { leaving: Vec::new(), losses: self.losses, drops: self.drops };
         let mut appendix = Appendix {
-            ended: self.ended,
+            ends: self.ends,
             is_recovering: self.is_recovering,
-            ..self.substitutes.into_appendix()
+            serving: BTreeSet::new(),
+            substitutes: self.substitutes,
         };
         let mut actors = Vec::new();
         for (key, mailbox) in self.mailboxes {
             let Some(Awaited { predecessor, source, .. }) = self.awaited.remove(&key) else {
-                if appendix.substitutes.contains(&key) {
-                    mailbox.set_rank(Rank::Substitute);
+                if let Some(since) = appendix.substitutes.since(&key) {
+                    mailbox.set_rank(Rank::Substitute { since });
                 }
                 actors.push(mailbox);
                 directory
@@ -486,9 +484,8 @@ impl Ownership {
             }
             if source == Source::Stray {
                 // Its holder offers it again. If it were listed, the next owner would not wait for the holder's others.
-                appendix.ended.set(&key, false);
-                appendix.ended_apart.set(&key, false);
-                appendix.substitutes.remove(&key);
+                appendix.ends.expect(&key, appendix.substitutes.since(&key));
+                appendix.substitutes.set(&key, None);
                 appendix.is_recovering = true;
                 directory.losses.set(&key, true);
             } else {
@@ -498,17 +495,8 @@ impl Ownership {
         if stop(actors) {
             appendix.serving.insert(self.token);
         }
-        // An empty directory has no bytes, because the drain of the last node would report them as a discarded state.
-        let needs_appendix = !appendix.ended_apart.is_empty() && reason != StopReason::Shutdown;
-        if directory == Directory::default() && !needs_appendix {
-            return if appendix.ended.is_empty() {
-                Inherited::First
-            } else {
-                Inherited::HandedOver(Bytes::new())
-            };
-        }
-        if directory.leaving.is_empty() && reason == StopReason::Shutdown {
-            return Inherited::Lost;
+        if directory == Directory::default() && appendix.ends == Ends::default() {
+            return Inherited::First;
         }
         Inherited::HandedOver(directory.encode(&appendix))
     }

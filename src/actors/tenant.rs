@@ -295,7 +295,7 @@ impl Tenant for ActorTenant {
         let stop = |actors| self.turns.stop(actors, reason, precedence);
         // Under the lock, so that no task finds its key neither owned nor leaving.
         let mut owned = slot.lock();
-        owned.take().map_or(Inherited::Lost, |owned| owned.release(self.host.driver.node.me(), reason, stop))
+        owned.take().map_or(Inherited::Lost, |owned| owned.release(&self.host, stop))
     }
 
     fn admit(self: &Arc<Self>, head: CallHead, payload: Bytes, deadline: Option<Instant>) -> Admission {
@@ -345,13 +345,13 @@ impl Tenant for ActorTenant {
         mailbox.first_start().await.map_or(Answer::Refused, Answer::Started)
     }
 
-    async fn resume(self: &Arc<Self>, resume: Resume, is_substitute: bool, chunk: Bytes) -> Answer {
-        if !is_substitute && !self.make_way_for(&resume).await {
+    async fn resume(self: &Arc<Self>, resume: Resume, substitute_since: Option<u64>, chunk: Bytes) -> Answer {
+        if substitute_since.is_none() && !self.make_way_for(&resume).await {
             return Answer::Refused;
         }
         let partition = self.partition_of(&resume.key);
         let received =
-            self.with_owned(partition, |owned| owned.receive(&self.host, &resume, is_substitute, &chunk));
+            self.with_owned(partition, |owned| owned.receive(&self.host, &resume, substitute_since, &chunk));
         self.got_chunk[partition as usize].notify_one();
         let state = match received {
             Some(ControlFlow::Continue(state)) => state,

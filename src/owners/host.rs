@@ -157,6 +157,11 @@ impl Host {
             || self.may_regain_states(partition, self.driver.node.me())
     }
 
+    /// Returns the reading of the clock that tokens come from.
+    pub(crate) fn clock(&self) -> u64 {
+        self.table.lock().clock(self.driver.now())
+    }
+
     /// See [`Table::runs_as_minority`].
     pub(crate) fn runs_as_minority(&self, partition: u32) -> bool {
         self.table.lock().runs_as_minority(partition)
@@ -412,11 +417,11 @@ impl Host {
             }
             Control::Forward { to } => return self.send(&to, payload).await.unwrap_or_else(refused),
             Control::Resume(resume) => match tenant.upgrade() {
-                Some(tenant) => tenant.resume(*resume, false, payload).await,
+                Some(tenant) => tenant.resume(*resume, None, payload).await,
                 None => Answer::Refused,
             },
-            Control::ResumeSubstitute(resume) => match tenant.upgrade() {
-                Some(tenant) => tenant.resume(*resume, true, payload).await,
+            Control::ResumeSubstitute { resume, since } => match tenant.upgrade() {
+                Some(tenant) => tenant.resume(*resume, Some(since), payload).await,
                 None => Answer::Refused,
             },
             Control::Start { key, demand } => match tenant.upgrade() {

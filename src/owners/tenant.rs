@@ -67,7 +67,7 @@ pub(crate) trait Tenant: Send + Sync + 'static {
     fn resume(
         self: &Arc<Self>,
         _resume: Resume,
-        _is_substitute: bool,
+        _substitute_since: Option<u64>,
         _chunk: Bytes,
     ) -> impl Future<Output = Answer> + Send {
         std::future::ready(Answer::Refused)

@@ -200,9 +200,9 @@ pub(crate) enum Control {
     Dismiss { partition: u32, actors: Vec<ActorId> },
     /// The short form of `Status`. It is answered by `Renewed`, `UnknownStatus` or `Refused`.
     Renew(Renewal),
-    /// Like `Resume`, for an actor that a minority has started without the key's state. Needs the capability
-    /// `ActorTurns`.
-    ResumeSubstitute(Box<Resume>),
+    /// Like `Resume`, for an actor that a minority has started without the key's state, under the ownership with
+    /// the token `since`. Needs the capability `ActorTurns`.
+    ResumeSubstitute { resume: Box<Resume>, since: u64 },
     /// Tells the owner that its side, which took over from the branch `before` as a minority, is now the majority.
     /// Needs the capability `ActorTurns`.
     Promote { partition: u32, before: u64 },

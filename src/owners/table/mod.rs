@@ -283,10 +283,12 @@ impl Table {
         self.slots.values().filter_map(Slot::unfetched).count()
     }
 
-    /// Returns `true` if stopping would lose a released state. An empty one counts only if a node can take it.
+    /// Returns `true` if stopping would lose a released state. An empty one, or a mere list of actors, counts only if a
+    /// node can take it.
     pub(super) fn has_parked(&self) -> bool {
         let mut parked = self.slots.values().filter_map(Slot::parked_bytes);
-        self.has_any_leaving() || parked.any(|bytes| self.facts.has_taker || !bytes.is_empty())
+        let is_data = |bytes: &Bytes| self.config.name.flavor == Flavor::Partitions && !bytes.is_empty();
+        self.has_any_leaving() || parked.any(|bytes| self.facts.has_taker || is_data(bytes))
     }
 
     /// Returns the owner to ask for a receipt, and the handed-over states that it must cover. Returns `None` if none is

@@ -71,7 +71,7 @@ fn control_messages() {
         Control::Start { key: "k".into(), demand: true },
         Control::Dismiss { partition: 3, actors: vec![ActorId { token: 9, key_hash: 5 }] },
         Control::Renew(renewal(Contents::Unchanged { version: 2 })),
-        Control::ResumeSubstitute(resume),
+        Control::ResumeSubstitute { resume, since: 8 },
         Control::Promote { partition: 3, before: 9 },
     ];
     assert_covers::<Control>(&messages, &[]);

@@ -213,3 +213,72 @@ async fn a_minoritys_new_actors_yield_only_to_ends_of_their_keys_during_the_spli
         assert!(closed.keys().all(|edits| *edits == 0), "{closed:?}");
     }
 }
+
+// Catches: ends that were recorded while a crashed node was missing, and count in a later split.
+#[tokio::test(start_paused = true)]
+async fn ends_during_an_earlier_fault_do_not_count_against_a_minoritys_new_actors() {
+    let mut results = Vec::new();
+    for closed in [KEYS, 3300] {
+        let mut cluster = Cluster::with(|config| config.partitions(3), 0).await;
+        let a = cluster.node("a");
+        cluster.join("d").await;
+        sleep(2 * SECOND).await;
+        cluster.crash("d").await;
+        sleep(16 * SECOND).await;
+        call_all(&a, 0..closed, Command::Close).await;
+        cluster.split(&["c"], &NODES);
+        sleep(16 * SECOND).await;
+        call_all(&cluster.node("c"), 0..2 * KEYS, Command::Edit).await;
+        call_all(&a, 0..10, Command::Close).await;
+        cluster.heal().await;
+        results.push(cluster.edits(2 * KEYS).await);
+    }
+    assert_eq!(results, vec![[(0, 10), (1, 2 * KEYS - 10)].into(); 2]);
+}
+
+// Catches: a limit on the number of states that an owner still takes after it has stopped waiting for them.
+#[tokio::test(start_paused = true)]
+async fn many_moving_states_outlast_an_outage_after_an_end_in_their_partition() {
+    const MANY: i64 = 3600;
+    let cluster = Cluster::with(|config| config.partitions(3), MANY).await;
+    call_all(&cluster.node("a"), MANY..MANY + KEYS, Command::Close).await;
+    cluster.database.lock().save_time = SECOND;
+    let c = cluster.node("c");
+    let (_drained, ()) = tokio::join!(c.graceful_shutdown(600 * SECOND), async {
+        sleep(SECOND / 2).await;
+        read_during_outage(&cluster, &[]).await;
+        cluster.heal().await;
+    });
+    assert_eq!(cluster.edits(MANY).await, [(1, MANY)].into());
+}
+
+// Catches: an owner that forgets ends or does not record them, because it has never met the missing node.
+#[tokio::test(start_paused = true)]
+async fn ends_count_on_a_node_that_joins_the_majority_late() {
+    for (closed_before, closed_after) in [(0..KEYS, 0..0), (0..0, 0..KEYS)] {
+        let mut cluster = Cluster::with(|config| config.partitions(8), 0).await;
+        let a = cluster.node("a");
+        cluster.split(&["c"], &["a", "b", "d"]);
+        sleep(80 * SECOND).await;
+        call_all(&cluster.node("c"), 0..2 * KEYS, Command::Edit).await;
+        call_all(&a, closed_before, Command::Close).await;
+        cluster.join("d").await;
+        sleep(5 * SECOND).await;
+        call_all(&a, closed_after.clone(), Command::Close).await;
+        cluster.heal().await;
+        assert_eq!(cluster.edits(2 * KEYS).await, [(0, KEYS), (1, KEYS)].into(), "{closed_after:?}");
+    }
+}
+
+// Catches: a record of ends that a drain takes for a state.
+#[tokio::test(start_paused = true)]
+async fn a_cut_off_node_whose_actors_have_ended_has_nothing_to_discard() {
+    let cluster = cluster().await;
+    read_during_outage(&cluster, &[]).await;
+    cluster.heal().await;
+    call_all(&cluster.node("a"), 0..KEYS, Command::Close).await;
+    cluster.split(&["c"], &NODES);
+    sleep(4 * SECOND).await;
+    let report = cluster.node("c").graceful_shutdown(5 * SECOND).await.unwrap();
+    assert!(report.discarded_caches.is_empty(), "{report:?}");
+}
