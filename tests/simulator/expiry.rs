@@ -48,3 +48,9 @@ fn a_dispute_ends_without_a_change_of_the_view() {
 fn one_accept_loss_resumes_a_partition_that_stalls_when_two_clusters_join() {
     run_with_expiry(&Options::of_seed(1_798_789_240).steps(400)).unwrap();
 }
+
+// Catches: a simulated scope that keeps a node in its view for good, because that has stopped during a brief break.
+#[test]
+fn a_node_that_stops_during_a_break_leaves_the_view() {
+    run_with_expiry(&Options::of_seed(1_798_843_857).steps(400)).unwrap();
+}

@@ -255,9 +255,13 @@ impl Cluster {
                 End::Gone => {}
             }
         }
-        // A node that is still waiting to see all others may now settle without this one.
-        for at in 0..self.len() {
-            if !self.slots[at].running || self.slots[at].settled {
+        // A node that is still waiting to see all others may now settle without this one. A node that has kept this one
+        // in its view during a brief break sees no further `Down`, and must drop it too.
+        for at in (0..self.len()).filter(|at| *at != place) {
+            let (link, side) = self.links.link(at, place);
+            let is_in_break = self.setup.kind == Kind::Whole && link.ends[side] != End::Up;
+            let keeps_it = is_in_break && self.slots[at].view.contains(&self.peer(place));
+            if !self.slots[at].running || (self.slots[at].settled && !keeps_it) {
                 continue;
             }
             let incarnation = self.slots[at].incarnation;
