@@ -71,6 +71,7 @@ impl Ends {
     }
 
     /// Rules out the key's substitutes from before `time`. Beyond `MAX_TIMES`, the oldest end counts for all keys.
+    /// Does nothing before this line's first fault.
     pub(super) fn bar_substitutes(&mut self, key: &Term, time: u64) {
         if !self.has_seen_fault {
             return;

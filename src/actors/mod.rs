@@ -32,11 +32,12 @@
 //! A minority takes over as a majority 6 s after it has regained most of its former voters, or once it has only new
 //! nodes. Until then, its calls are a minority's.
 //!
-//! The loser's state is dropped if the key may have *ended* on the winning side, because it must not be revived. A
-//! partition lists the ends of up to 1,024 keys once it has had a loss or a takeover. Any other end counts for all its keys.
-//! Against an actor that a minority has started, only the ends after that minority's takeover count, by the clock of the
-//! fencing tokens, and the latest 1,024 of them only for their own keys. Release 0.1.3 lists none, so all keys may have
-//! ended while it owned the partition.
+//! The loser's state is dropped if the key may have *ended* on the winning side, because it must not be revived. Once a
+//! partition has had a loss or a takeover, it lists up to 1,024 keys that have ended. After an end that is not listed,
+//! any of its keys may have ended. Release 0.1.3 lists none, so any key may have ended while it owned the partition.
+//!
+//! An actor that a minority has started is dropped only if its key may have ended after that minority's takeover, by
+//! the clock of the fencing tokens. If more than 1,024 keys of its partition have ended since then, any key may have.
 //!
 //! # Failing code
 //!
@@ -176,6 +177,8 @@ pub enum StopReason {
     Moving,
     /// This node is cut off, and the others are about to take over. It has 1 to 4 s to end. The successor gets the
     /// state unless the majority starts the key before this node is back.
+    ///
+    /// An actor that [loses at a heal](crate::actors#splits) gets this too, with 1 s to end. Its state is dropped.
     MajorityLost,
     /// All nodes that serve its kind drain. The state is lost unless another node comes first.
     Shutdown,

@@ -99,6 +99,9 @@ pub enum CacheEvent {
     /// A partition has continued without a quorum of its owners, by the
     /// [loss policy](crate::cache::LossPolicy) or by an operator's decision. Acknowledged writes that only the
     /// missing owners had are lost. The node that continues as primary reports it.
+    ///
+    /// If a `Strong` cache's new Raft group has not inherited the partition, each node that knew of the earlier group
+    /// reports it, with no `missing` owners and no `records`.
     #[non_exhaustive]
     DataLoss {
         /// The partition that continued.

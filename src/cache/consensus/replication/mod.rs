@@ -31,9 +31,9 @@
 //!   more from it.
 //! * **Reads.** A linearizable read sees only applied writes, on a serving primary that holds a lease from
 //!   every other owner, including proposed ones.
-//! * **Creation.** A partition starts empty on a single owner: the node that proposed it, and only if that
-//!   node still remembers the proposal. An owner that has lost its data never mistakes that for an empty
-//!   partition.
+//! * **Creation.** A partition starts on a single owner: the node that proposed it, and only if that node still
+//!   remembers the proposal. It starts with that node's complete copy, if one has survived a loss, or empty. An
+//!   owner that has lost its data never mistakes that for an empty partition.
 //!
 //! Two primaries can never both commit, so nothing is merged after a split. A side that lacks an owner, and
 //! cannot get a new config decided, commits nothing.
