@@ -89,6 +89,8 @@
 // * Each of those is its key's *predecessor*, and its node is the state's *holder*. The holder *offers* the state to
 //   the new owner in `Resume` chunks, and the key's next actor, the *successor*, starts with it.
 // * A *substitute* is an actor that a minority has started without its key's state, or a successor of one.
+// * The directory's *appendix* has the fields that release 0.1.3 lacks, such as the ends and the substitutes.
+// * A partition is *recovering* while states from another line may still arrive. No key starts without a state then.
 mod context;
 pub(crate) mod directory;
 mod ends;

@@ -8,7 +8,8 @@
 //! * A group's *founders* are the members that must all join before it starts.
 //! * A group is *established* once it has all its initial voters, *defunct* once half of its voters have ended, and
 //!   *viable* while it is established and not defunct. The successor of a defunct group *inherits* its configs.
-//! * A view is *settled* once it is stable and each of its nodes has announced whether it has the cache open.
+//! * A view is *complete* once discovery has settled, each of its nodes has announced whether it has the cache open,
+//!   and no other is about to join.
 //!
 //! # What the group decides
 //! The group keeps one [`Decided`] config per partition: epoch, primary and owners. Data does not pass
@@ -72,7 +73,7 @@
 //!
 //! # Founding a group
 //! Without a disk, a node cannot know by itself whether a group exists. A group is therefore founded only when the
-//! settled view has **at least `expected_nodes`** members, none of them knows of a viable group, and every one of them
+//! complete view has **at least `expected_nodes`** members, none of them knows of a viable group, and every one of them
 //! has joined the new one:
 //!
 //! ```text
@@ -189,7 +190,7 @@ pub struct Consensus {
     /// The members that are about to leave.
     draining: BTreeSet<Peer>,
     zones: Zones,
-    /// True if the view is settled and every node in it has announced whether it participates.
+    /// True if the view is complete.
     complete: bool,
     /// The group that this node has promised to join. `Found` for a lower group is refused.
     promised: Option<Promise>,
@@ -385,8 +386,8 @@ impl Consensus {
 
 // Inputs.
 impl Consensus {
-    /// Handles a membership change. `complete` is true if the scope's view is settled and every node in it
-    /// has announced whether it participates.
+    /// Handles a membership change. `complete` is true if discovery has settled, every node in the view has
+    /// announced whether it participates, and no other is about to join.
     pub fn handle_members(&mut self, members: &BTreeSet<Member>, complete: bool, now: Duration) {
         self.members.clone_from(members);
         self.members.insert(self.me.clone());
@@ -505,7 +506,7 @@ impl Consensus {
         }
     }
 
-    /// Starts an attempt if no group is viable and this node is the lowest member of a settled view of
+    /// Starts an attempt if no group is viable and this node is the lowest member of a complete view of
     /// at least `expected` distinct nodes.
     fn consider_founding(&mut self, now: Duration) {
         let names: BTreeSet<&NodeId> = self.members.iter().map(|member| &member.peer.node).collect();

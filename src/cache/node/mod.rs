@@ -336,7 +336,7 @@ impl CacheNode {
     ) {
         if !self.closed && self.shared.membership.handle_view(members, settled, side) {
             self.members_changed(now);
-            self.settle(now);
+            self.run_to_quiescence(now);
         }
     }
 
@@ -356,7 +356,7 @@ impl CacheNode {
                 self.shared.notify_replicas(now);
             }
         }
-        self.settle(now);
+        self.run_to_quiescence(now);
     }
 
     /// Records the zone of this node before its first view, or that of a peer just before its capabilities.
@@ -374,7 +374,7 @@ impl CacheNode {
         self.share_departures(&Audience::only(peer), now);
         self.shared.membership.refresh_soon(now);
         self.retry_calls_and_notify();
-        self.settle(now);
+        self.run_to_quiescence(now);
     }
 
     /// Handles the link to `peer` going down. All messages in flight in either direction count as lost.
@@ -388,7 +388,7 @@ impl CacheNode {
             self.on_peer_down(peer, now);
         }
         self.members_changed(now);
-        self.settle(now);
+        self.run_to_quiescence(now);
     }
 
     /// Handles a message from a peer whose link is up.
@@ -400,7 +400,7 @@ impl CacheNode {
         }
         if self.shared.membership.is_stale() && message.may_change_owners() {
             self.members_changed(now);
-            self.settle(now);
+            self.run_to_quiescence(now);
         }
         match message {
             Message::Base(message) => self.handle_base(from, message, now),
@@ -422,7 +422,7 @@ impl CacheNode {
                     && let Some((strong, _)) = self.shared.strong_mut()
                 {
                     strong.handle_defunct(*notice, now);
-                    self.settle(now);
+                    self.run_to_quiescence(now);
                 }
             }
             #[cfg(feature = "consensus")]
@@ -430,13 +430,13 @@ impl CacheNode {
                 let (session, message) = *body;
                 if self.shared.peers().session_up(from) == Some(session) {
                     self.handle_loss(from, message, now);
-                    self.settle(now);
+                    self.run_to_quiescence(now);
                 }
             }
             Message::Briefing(briefing) => {
                 if self.shared.membership.handle_briefing(from, *briefing, now) {
                     self.members_changed(now);
-                    self.settle(now);
+                    self.run_to_quiescence(now);
                 }
             }
             Message::Founding(report) => {
@@ -464,13 +464,13 @@ impl CacheNode {
             }
             Message::Trim(request) => {
                 self.memory.handle_trim(from, &request, now, &mut self.shared);
-                self.settle(now);
+                self.run_to_quiescence(now);
             }
             Message::Uses(report) => self.uses.handle_report(from, &report, now, &mut self.shared),
             Message::Command(forward) => {
                 if *from != self.shared.settings.me {
                     self.server.handle_forward(from, forward, now, &mut self.shared);
-                    self.settle(now);
+                    self.run_to_quiescence(now);
                 }
             }
         }
@@ -529,7 +529,7 @@ impl CacheNode {
                 }
             }
         }
-        self.settle(now);
+        self.run_to_quiescence(now);
     }
 
     /// Returns `true` if a message with this session number is for the current openings of the cache on both nodes.
@@ -607,14 +607,14 @@ impl CacheNode {
     /// Handles a backup's request to evict records, or a primary's answer that it evicts none.
     fn handle_evict(&mut self, from: &Peer, request: &Evict, now: Duration) {
         if self.memory.handle_evict(from, request, now, &mut self.shared, &mut self.uses) {
-            self.settle(now);
+            self.run_to_quiescence(now);
         }
     }
 
     /// Handles a `Forward` that the driver dropped because the send queue to `to` was full.
     pub fn not_sent(&mut self, to: &Peer, request: u64, now: Duration) {
         self.calls.not_sent(to, request, now, &mut self.shared);
-        self.settle(now);
+        self.run_to_quiescence(now);
     }
 
     /// Handles the expiry of the deadline that [`CacheNode::poll_timeout`] returned.
@@ -647,9 +647,9 @@ impl CacheNode {
         self.shared.replicas.handle_timeout(base);
         // Process the replicas' results first: their `NotEnoughAcks` is more informative than the plain
         // timeout with which the operation would end below.
-        self.settle(now);
+        self.run_to_quiescence(now);
         self.calls.handle_timeout(now, &mut self.shared);
-        self.settle(now);
+        self.run_to_quiescence(now);
     }
 }
 
@@ -819,9 +819,9 @@ impl CacheNode {
 
 // Executing the consequences of an input.
 impl CacheNode {
-    /// Runs to quiescence: processes replica effects, consensus effects and ready operations, in that order
-    /// of priority.
-    fn settle(&mut self, now: Duration) {
+    /// Processes replica effects, consensus effects and ready operations, in that order of priority, until none is
+    /// left.
+    fn run_to_quiescence(&mut self, now: Duration) {
         loop {
             self.expire(now);
             if let Some(index) = self.shared.replicas.pop_touched() {
@@ -1018,7 +1018,7 @@ impl CacheNode {
         } else {
             self.calls.begin(ticket, partition, operation, options, now, &mut self.shared);
         }
-        self.settle(now);
+        self.run_to_quiescence(now);
     }
 
     /// Cancels an operation, so that no `Done` follows. A write that has already started may still be
@@ -1044,7 +1044,7 @@ impl CacheNode {
         self.expire(now);
         self.server.shrink(memory::share_of_limit(&self.shared) / 8);
         let progress = self.memory.evict(fraction, floor, now, &mut self.shared, &mut self.uses);
-        self.settle(now);
+        self.run_to_quiescence(now);
         progress
     }
 
@@ -1056,7 +1056,7 @@ impl CacheNode {
         self.expire(now);
         self.server.shrink(memory::share_of_limit(&self.shared) / 8);
         self.memory.survey_logs(histogram, now, &mut self.shared, &mut self.uses);
-        self.settle(now);
+        self.run_to_quiescence(now);
     }
 
     /// Evicts the surveyed records that `level` selects. Returns `false` if there are none, or they await other nodes.
@@ -1066,7 +1066,7 @@ impl CacheNode {
         }
         self.expire(now);
         let progress = self.memory.trim_logs(level, now, &mut self.shared, &mut self.uses);
-        self.settle(now);
+        self.run_to_quiescence(now);
         progress
     }
 
@@ -1084,7 +1084,7 @@ impl CacheNode {
         {
             result = self.shared.with_replica(index, now, |replica, context| replica.accept_loss(context));
         }
-        self.settle(now);
+        self.run_to_quiescence(now);
         result.unwrap_or(Ok(()))
     }
 
@@ -1093,7 +1093,7 @@ impl CacheNode {
         if !self.closed {
             self.shared.membership.give_up_absent(now);
             self.members_changed(now);
-            self.settle(now);
+            self.run_to_quiescence(now);
         }
     }
 
@@ -1110,7 +1110,7 @@ impl CacheNode {
             self.reconsider_release(&peer, now);
         }
         self.shared.outbox.mark_changed();
-        self.settle(now);
+        self.run_to_quiescence(now);
     }
 
     /// Starts handing over all partitions. The node keeps serving meanwhile; see [`CacheNode::is_drained`].
@@ -1123,7 +1123,7 @@ impl CacheNode {
             shared.send(peer, Lane::Control, hello);
         }
         self.members_changed(now);
-        self.settle(now);
+        self.run_to_quiescence(now);
     }
 
     /// Closes the shard: sends `Bye` to all linked peers, fails all pending operations, and ignores later
@@ -1135,7 +1135,7 @@ impl CacheNode {
             return;
         }
         self.refresh_if_stale(now);
-        self.settle(now);
+        self.run_to_quiescence(now);
         self.closed = true;
         let shared = &mut self.shared;
         let linked: Vec<Peer> = shared.peers().linked().cloned().collect();

@@ -262,7 +262,7 @@ impl CacheNode {
         let done = |replica: &Replica| {
             replica.state() == OwnerState::Absent || (!taker && replica.store().is_empty())
         };
-        // While the participants are unsettled, a peer may be returning that would merge this node's deletes.
+        // While the view is incomplete, a peer may be returning that would merge this node's deletes.
         let may_merge = || !self.shared.participants().complete && self.has_unmerged_deletes();
         self.closed
             || (self.shared.peers().has_begun_drain()

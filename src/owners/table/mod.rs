@@ -14,7 +14,6 @@
 //! # Terms
 //! These add to the terms in `owners/mod.rs`.
 //!
-//! - A *rival* is another node with a later grant.
 //! - A node is *cut off* while it lacks the majority or its lease, has other options than the cluster, or is
 //!   superseded. It is *eligible* while it may make and support claims.
 //! - A minority that takes over *forks* the lines of owners. If its side later becomes the majority, it *promotes* them
@@ -32,7 +31,7 @@
 //! * Tokens come from a hybrid logical clock, which every report and grant advances.
 //!
 //! A paused node and a minority's takeover break the second rule. Members therefore exchange reports on each new
-//! connection. An owner that learns of a rival releases, and the next claim chooses between the states.
+//! connection. An owner that learns of a rival's later grant releases, and the next claim chooses between the states.
 
 mod branch;
 mod choice;

@@ -21,7 +21,7 @@
 //!   is decided, the new owner has every committed write. The primary also removes owners that have left the
 //!   view, and hands over to the ring's first owner once no write is in progress.
 //! * **Takeover.** An owner with a complete replica proposes itself as primary when the primary has left its
-//!   settled view, the [`lease`](super::lease) that it granted has expired, and it has waited [`TAKEOVER_STAGGER`]
+//!   complete view, the [`lease`](super::lease) that it granted has expired, and it has waited [`TAKEOVER_STAGGER`]
 //!   for each earlier owner in the view. It drops the other missing owners and adds none.
 //! * **Recovery.** A new primary has every committed write, and possibly uncommitted ones. It appends an
 //!   empty entry of its own epoch and makes every other owner's log match its own; entries that differ were
@@ -368,7 +368,7 @@ impl StrongReplica {
     /// Takes the next step for this node's role, and arms the retry timer if anything remains pending.
     fn reconcile(&mut self, ctx: StrongContext<'_>) {
         let waits = self.reconsider_loss(ctx);
-        let unsettled = match &self.config {
+        let needs_retry = match &self.config {
             None => self.consider_creation(ctx),
             Some(config) if config.epoch.primary == *ctx.base.me && self.lead.is_some() => {
                 self.reconfigure(ctx)
@@ -379,7 +379,7 @@ impl StrongReplica {
         let delays_drain = self.drop_unneeded_data(ctx);
         self.report_state(ctx);
         self.reconcile_at =
-            if unsettled || waits || delays_drain { Some(ctx.base.now + RETRY_INTERVAL) } else { None };
+            if needs_retry || waits || delays_drain { Some(ctx.base.now + RETRY_INTERVAL) } else { None };
     }
 
     /// Asks the Raft group to replace the current config with `config`, unless the same proposal is pending.
@@ -446,7 +446,7 @@ impl StrongReplica {
             self.gone_since = None;
             return false;
         }
-        // An unsettled view may lack a healthy primary.
+        // An incomplete view may lack a healthy primary.
         if !ctx.base.members.complete {
             return false;
         }

@@ -247,7 +247,7 @@ impl StrongReplica {
         let (Some(config), Some(lead), Some(data)) = (&self.config, &mut self.lead, &self.data) else {
             return false;
         };
-        // An unsettled view may lack healthy owners, and its ring is provisional.
+        // An incomplete view may lack healthy owners, and its ring is provisional.
         let can_decide = ctx.consensus.can_decide() && ctx.base.members.complete;
         let living: Vec<_> =
             config.owners.iter().filter(|owner| *owner == me || live.contains(*owner)).cloned().collect();
