@@ -198,6 +198,13 @@ fn a_write_needs_a_majority_of_the_owners_at_its_commit() {
     run(&Options::of_seed(1_798_714_399).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+// Catches: an oracle that judges a write by the new owners, although all former ones have acknowledged it late.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn late_acknowledgements_of_all_former_owners_commit_a_write() {
+    run(&Options::of_seed(1_798_855_339).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 // Catches: a final check that expects a provisional majority to purge the tombstones which a merge may still need.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]

@@ -154,11 +154,14 @@ impl Cluster {
         let expected_nodes = self.setup.config.expected_nodes;
         let own = version.is_some_and(|version| version.epoch.primary == self.peer(place));
         let status = self.status(place, partition).filter(|status| own && status.serving);
-        // One input can commit a write, and then begin an epoch with more owners.
         let slot = &self.slots[place];
-        let owners_before = slot.serves.get(&partition.get()).map_or(usize::MAX, |(_, owners)| *owners);
+        let served = slot.serves.get(&partition.get());
+        // One input can commit a write, and then begin an epoch with more owners.
+        let owners_before = served.map_or(usize::MAX, |served| served.owners);
         let here = status.map(|status| (status.owners.len().min(owners_before), slot.view.len()));
-        Requirement { min_copies, expected_nodes, here }
+        let is_later = |served: &&Served| version.is_some_and(|version| served.epoch > version.epoch);
+        let former_owners = served.filter(is_later).and_then(|served| served.former_owners);
+        Requirement { min_copies, expected_nodes, here, former_owners }
     }
 
     pub(super) fn event(&mut self, place: usize, event: CacheEvent) -> Checked {
@@ -207,10 +210,13 @@ impl Cluster {
                 return broken("epoch", format!("n{place} serves partition {partition} in no epoch"));
             };
             // A primary that keeps serving may have moved to a new epoch.
-            let before = self.slots[place].serves.insert(number, (epoch.clone(), status.owners.len()));
-            if before.as_ref().is_some_and(|(before, _)| before == epoch) {
+            let before = self.slots[place].serves.get(&number);
+            if before.is_some_and(|before| before.epoch == *epoch) {
                 continue;
             }
+            let former_owners = before.map(|before| before.owners);
+            let served = Served { epoch: epoch.clone(), owners: status.owners.len(), former_owners };
+            let before = self.slots[place].serves.insert(number, served);
             let me = self.peer(place);
             let slot = &self.slots[place];
             self.oracle.serves(number, epoch, (place, slot.incarnation, slot.openings), &me)?;

@@ -143,8 +143,8 @@ struct Slot {
     settled: bool,
     /// The pending operations, by ticket.
     waiting: BTreeMap<u64, PendingOp>,
-    /// The partitions that this node serves, with their epochs and numbers of owners. Updated at the end of an input.
-    serves: BTreeMap<u32, (Epoch, usize)>,
+    /// The partitions that this node serves. Updated at the end of an input.
+    serves: BTreeMap<u32, Served>,
     /// The partitions for which this node has seen another primary.
     knows: BTreeSet<u32>,
     /// The largest view of this incarnation.
@@ -155,6 +155,15 @@ struct Slot {
     last_input: Duration,
     /// The number of inputs at that instant.
     inputs_at_once: u32,
+}
+
+/// The epoch in which a primary serves a partition.
+#[derive(Debug)]
+struct Served {
+    epoch: Epoch,
+    owners: usize,
+    /// The number of owners in the epoch before, if the primary has kept serving since then.
+    former_owners: Option<usize>,
 }
 
 impl Slot {

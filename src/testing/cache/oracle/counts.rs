@@ -12,6 +12,9 @@ pub(in super::super) struct Requirement {
     /// The number of owners and the size of the primary's view at the moment of the response. Known only if
     /// the primary answered a caller on its own node.
     pub(in super::super) here: Option<(usize, usize)>,
+    /// The number of owners before the primary's last change of epoch, if the write is older than that. Late
+    /// acknowledgements from all of them commit it too.
+    pub(in super::super) former_owners: Option<usize>,
 }
 
 impl Oracle {
@@ -53,7 +56,8 @@ impl Oracle {
         };
         let majority = requirement.here.map_or(0, |(owners, _)| owners / 2 + 1);
         let got = self.replicas_of(op.partition, version);
-        let need = majority.max(requirement.min_copies);
+        let enough = majority.min(requirement.former_owners.unwrap_or(majority));
+        let need = enough.max(requirement.min_copies);
         if got < need {
             let text = format!("{} was acknowledged with {got} replicas, expected {need}", describe_op(op));
             return broken("copies", text);

@@ -430,15 +430,21 @@ fn an_acknowledged_sync_write_must_be_on_the_required_replicas() {
         fixture.0.succeed(op, Some(version(1, "a", 5)), None).unwrap();
         promise(fixture.0.check_replica_count(op, requirement))
     };
-    let (sync, two) = (WriteMode::Sync, Requirement { min_copies: 2, expected_nodes: None, here: None });
+    let sync = WriteMode::Sync;
+    let one = Requirement { min_copies: 1, expected_nodes: None, here: None, former_owners: None };
+    let two = Requirement { min_copies: 2, ..one };
     assert_eq!(written(sync, Some(5), two), "kept");
     assert_eq!(written(sync, Some(4), two), "copies", "the replica lacks the write");
     assert_eq!(written(sync, None, two), "copies");
     assert_eq!(written(WriteMode::Async, None, two), "kept");
-    let majority = |owners| Requirement { min_copies: 1, expected_nodes: None, here: Some((owners, 9)) };
+    let majority = |owners| Requirement { here: Some((owners, 9)), ..one };
     assert_eq!(written(sync, None, majority(1)), "kept");
     assert_eq!(written(sync, None, majority(3)), "copies");
-    let among = |nodes| Requirement { min_copies: 1, expected_nodes: Some(5), here: Some((1, nodes)) };
+    let grown_from = |owners| Requirement { former_owners: Some(owners), ..majority(4) };
+    assert_eq!(written(sync, Some(5), grown_from(2)), "kept");
+    assert_eq!(written(sync, Some(5), grown_from(3)), "copies", "a former owner lacks the write");
+    assert_eq!(written(sync, Some(5), Requirement { min_copies: 3, ..grown_from(2) }), "copies");
+    let among = |nodes| Requirement { expected_nodes: Some(5), here: Some((1, nodes)), ..one };
     assert_eq!(written(sync, None, among(3)), "kept");
     assert_eq!(written(sync, None, among(2)), "expected nodes");
 }
