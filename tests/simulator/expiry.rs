@@ -54,3 +54,9 @@ fn one_accept_loss_resumes_a_partition_that_stalls_when_two_clusters_join() {
 fn a_node_that_stops_during_a_break_leaves_the_view() {
     run_with_expiry(&Options::of_seed(1_798_843_857).steps(400)).unwrap();
 }
+
+// Catches: an owner that takes its own primary's stride for another side's, and then stalls despite `AnySide`.
+#[test]
+fn the_last_owner_continues_after_a_stride_that_included_it() {
+    run_with_expiry(&Options::of_seed(1_798_857_019).steps(400)).unwrap();
+}

@@ -162,7 +162,7 @@ pub enum ReadMode {
 /// partitions have continued without it. A side that only these two rules make a majority serves, but loses to a true
 /// one. If half of the nodes crash at once and are replaced under other names, the survivors become the majority 60 s
 /// later; `AnySide` does not wait for that. Under any policy, a minority does not continue a partition if it has
-/// learned that the majority has continued it, because the minority's writes would then win the merge.
+/// learned that the majority has continued it without the minority, because its writes would then win the merge.
 ///
 /// A partition continues with the most advanced remaining replica, or empty. Its new primary emits
 /// [`DataLoss`](crate::cache::CacheEvent::DataLoss), logs a warning and counts it in `CacheStats::data_losses`. If the

@@ -348,15 +348,17 @@ impl Replica {
     }
 
     /// Records the time if the newest config's epoch counter has jumped by a stride since `before`, so that the loss
-    /// policy waits before this node takes over from that majority. Clears the time once the config's primary is a
-    /// participant, and all participants have reported the same members. `from` is the sender of the input, if that was
-    /// a message.
+    /// policy waits before this node takes over from that majority. Clears the time once the config's primary counts
+    /// this node as a member, because it strides again when it loses one. `from` is the sender of the input, if that
+    /// was a message.
     pub(super) fn follow_strides(&mut self, before: Option<u64>, from: Option<&Peer>, ctx: Context<'_>) {
-        let Some(Epoch { counter, primary, .. }) = self.config().map(|config| &config.epoch) else { return };
-        if ctx.members.confirmed
+        let Some(config) = self.config() else { return };
+        let Epoch { counter, primary, .. } = &config.epoch;
+        let is_confirmed_by_primary = ctx.members.confirmed
             && ctx.members.live.contains(primary)
-            && from.is_none_or(|sender| sender == primary)
-        {
+            && from.is_none_or(|sender| sender == primary);
+        // A primary names only members as owners. A witness may be a returning peer that it still counts as missing.
+        if config.owners.contains(ctx.me) || is_confirmed_by_primary {
             self.rivals.outranked_at = None;
         } else if before.is_some_and(|before| counter.saturating_sub(before) > STRIDE / 2) {
             self.rivals.outranked_at = Some(ctx.now);
