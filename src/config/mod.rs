@@ -120,8 +120,9 @@ pub struct Config {
     ///
     /// * A router keeps the tombstone of a retracted claim this long. A claim that arrives later could restore
     ///   the row.
-    /// * A node keeps the deduplication window of a disconnected origin this long after its last use. A
-    ///   duplicate that arrives later could be delivered again.
+    /// * A node keeps the deduplication window of a restarted origin this long after its last use. A duplicate
+    ///   that arrives later could be delivered again. For an origin that is only disconnected, and may resend its
+    ///   broadcasts, that time is at least an hour.
     /// * A peer that vanished without an orderly shutdown is presumed dead this long after its link went down.
     ///   Receipts name it until then, and all members then get a last [gap](crate::Gap) for it.
     ///

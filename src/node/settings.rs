@@ -27,7 +27,7 @@ pub struct Settings {
     pub rpc_timeout: Time,
     /// How long a join waits for the router to acknowledge its claim.
     pub join_timeout: Time,
-    /// The minimum lifetime of a tombstone, and of the unused deduplication window of a disconnected origin.
+    /// The minimum lifetime of a tombstone, and of the unused deduplication window of a superseded origin.
     pub tombstone_ttl: Time,
     /// The interval between sweeps, which remove stale rows from the routing table.
     pub sweep_interval: Time,

@@ -981,7 +981,13 @@ fn mem_05_member_list_grows() {
     assert_eq!(node.with_published(|p| (p.view.len(), p.connected.len())), (1, 0));
     let counts = node.counts();
     assert_eq!((counts.groups, counts.rows, counts.tombstones), (1, 0, 0));
-    assert_eq!(node.footprint(), 1, "state remains beyond the one group");
+    assert_eq!(
+        node.footprint(),
+        2,
+        "state remains beyond the one group and the last incarnation's broadcast"
+    );
+    c.pass_time(3600 * SECOND).unwrap();
+    assert_eq!(c.node(0).unwrap().footprint(), 1, "state remains beyond the one group");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::node::Time;
 use crate::node::message::Cast;
 use crate::node::rules::{Mutation, Rules};
 use crate::node::settings::Settings;
-use crate::types::Peer;
+use crate::types::{Incarnation, Peer};
 
 use super::Places;
 use super::dedupe_window::{DedupeWindow, SeqStatus};
@@ -19,6 +19,9 @@ use super::order::Latest;
 /// Maximum number of deduplication windows. The least recently used one is evicted, after which duplicates of
 /// that origin's open broadcasts go undetected.
 const MAX_WINDOWS: usize = 65_536;
+/// How long the unused window of a disconnected origin is kept while that origin may return. It then resends its open
+/// broadcasts, and one slow holder can keep those open for much longer than a frame stays in flight.
+pub(super) const RETURN_TTL: Time = Time::from_secs(3600);
 
 /// The broadcasts that this node has received from one origin, on all links.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -28,6 +31,8 @@ struct Origin {
     /// The highest number that was dropped for being late. The window lists it as seen, although no member has received
     /// it.
     last_dropped: u64,
+    /// True once a later incarnation has connected. Only the frames in flight can then bring duplicates.
+    is_superseded: bool,
 }
 
 /// Broadcasts of one origin that this node has passed on to its members, as of some moment. It may omit some that were
@@ -61,14 +66,18 @@ pub(super) struct Duplicates {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Deduplicator {
     origins: BTreeMap<Peer, Origin>,
-    /// How long the window of a disconnected origin is kept after its last use.
-    window_ttl: Time,
+    /// How long the window of a superseded origin is kept after its last use.
+    tombstone_ttl: Time,
     hash_seed: u64,
 }
 
 impl Deduplicator {
     pub(super) fn new(settings: &Settings) -> Self {
-        Self { origins: BTreeMap::new(), window_ttl: settings.tombstone_ttl, hash_seed: settings.hash_seed }
+        Self {
+            origins: BTreeMap::new(),
+            tombstone_ttl: settings.tombstone_ttl,
+            hash_seed: settings.hash_seed,
+        }
     }
 
     /// Returns the number of entries in each origin's window.
@@ -97,7 +106,7 @@ impl Deduplicator {
         now: Time,
     ) -> Duplicates {
         let origin = &metadata.id.origin;
-        let Origin { window, latest, last_dropped } = match self.origins.get_mut(origin) {
+        let Origin { window, latest, last_dropped, .. } = match self.origins.get_mut(origin) {
             Some(state) => state,
             None => self.new_origin(origin, now),
         };
@@ -129,8 +138,17 @@ impl Deduplicator {
             window: DedupeWindow::new(now),
             latest: Latest::new(self.hash_seed),
             last_dropped: 0,
+            is_superseded: false,
         };
         self.origins.entry(origin.clone()).or_insert_with(new)
+    }
+
+    /// Marks the earlier incarnations of `peer` as superseded.
+    pub(super) fn handle_peer_up(&mut self, peer: &Peer) {
+        let first = Peer::new(peer.node.clone(), Incarnation::MIN);
+        for (_, earlier) in self.origins.range_mut(&first..peer) {
+            earlier.is_superseded = true;
+        }
     }
 
     /// Restarts the expiry of the window for `peer`. Duplicates of its broadcasts can still be on their way through a
@@ -144,7 +162,9 @@ impl Deduplicator {
     /// Forgets the origins that have no link, and whose windows have not been used for too long.
     pub(super) fn expire(&mut self, links: &Links, now: Time) {
         self.origins.retain(|origin, state| {
-            links.get(origin).is_some() || state.window.last_used().saturating_add(self.window_ttl) > now
+            let ttl =
+                if state.is_superseded { self.tombstone_ttl } else { self.tombstone_ttl.max(RETURN_TTL) };
+            links.get(origin).is_some() || state.window.last_used().saturating_add(ttl) > now
         });
     }
 

@@ -289,6 +289,7 @@ impl Relay {
         let mut link = Link::new(peer.clone(), self.links.next_session(), self.next_seq);
         link.window = self.streams.min_window.map(|min| LinkWindow::new(min, wire.now()));
         self.links.insert(link);
+        self.dedupe.handle_peer_up(peer);
         self.batching.check_annotation_support(&self.links);
     }
 

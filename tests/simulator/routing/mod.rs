@@ -123,6 +123,14 @@ fn a_run_without_faults_has_no_gap() {
     assert_eq!((sum.expected, sum.gaps, sum.unmet), (sum.delivered, 0, 0));
 }
 
+// Catches: a holder that forgets a lost origin's broadcasts, which that sends again when it returns.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn a_broadcast_that_outlasts_a_long_outage_is_delivered_once() {
+    let options = Options { shorten: false, ..Options::of_seed(17_988_572_500) };
+    run_counting_gaps(&options).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// Replays one run. A failure prints the command.
 #[test]
 #[ignore = "replays one seed, given by SIM_SEED"]

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::dedupe::RETURN_TTL;
 use super::*;
 use crate::config::Config;
 use crate::node::message::{Cast, DataMessage, Progress};
@@ -115,7 +116,7 @@ fn a_duplicate_stays_marked_however_late_it_is_completed() {
     relay.handle_data(&b, deliver(1, 1, "c"), Bytes::new(), &world, &mut NoLinks, Time::ZERO).unwrap();
     let second =
         relay.receive_frame(&b, deliver(2, 1, "c"), Bytes::new(), &world, &mut NoLinks, Time::ZERO).unwrap();
-    let late = 2 * settings.tombstone_ttl;
+    let late = 2 * RETURN_TTL;
     relay.handle_timeout(&mut NoLinks, late);
     assert!(second.duplicates.contains(0));
     relay.delivered(&b, 2);
@@ -136,13 +137,29 @@ fn the_window_of_a_silent_origin_outlasts_its_session() {
     }
     let settings = Settings::from(&Config::default());
     let (mut relay, world) = (Relay::new(peer("a"), &settings), UnreadyWorld(peer("a")));
-    let (router, origin, late) = (peer("b"), peer("c"), 2 * settings.tombstone_ttl);
+    let (router, origin, late) = (peer("b"), peer("c"), 2 * RETURN_TTL);
     relay.handle_peer_up(&router, &mut NoLinks);
     relay.handle_peer_up(&origin, &mut NoLinks);
     relay.receive_frame(&origin, deliver(1, 1, "c"), Bytes::new(), &world, &mut NoLinks, Time::ZERO).unwrap();
     relay.handle_peer_down(&origin, &mut At(late));
     relay.handle_timeout(&mut At(late), late);
     let copy = relay.receive_frame(&router, deliver(1, 1, "c"), Bytes::new(), &world, &mut At(late), late);
+    assert!(copy.unwrap().duplicates.contains(0));
+}
+
+// Catches: a window that expires while the origin's broadcast is still open, because a holder has a backlog.
+#[test]
+fn a_returning_origin_may_repeat_a_broadcast_after_the_tombstone_ttl() {
+    let settings = Settings::from(&Config::default());
+    let (mut relay, world) = (Relay::new(peer("a"), &settings), UnreadyWorld(peer("a")));
+    let (router, origin, late) = (peer("b"), peer("c"), 10 * settings.tombstone_ttl);
+    relay.handle_peer_up(&router, &mut NoLinks);
+    relay.handle_peer_up(&origin, &mut NoLinks);
+    relay.receive_frame(&router, deliver(1, 1, "c"), Bytes::new(), &world, &mut NoLinks, Time::ZERO).unwrap();
+    relay.handle_peer_down(&origin, &mut NoLinks);
+    relay.handle_timeout(&mut NoLinks, late);
+    relay.handle_peer_up(&origin, &mut NoLinks);
+    let copy = relay.receive_frame(&origin, deliver(1, 1, "c"), Bytes::new(), &world, &mut NoLinks, late);
     assert!(copy.unwrap().duplicates.contains(0));
 }
 
