@@ -191,6 +191,14 @@ fn a_draining_node_awaits_the_last_proposal_of_a_crashed_primary() {
     run(&Options::of_seed(1_798_717_046).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+// Catches: a draining node that leaves before the group has decided its proposal to create a `Strong` partition.
+#[test]
+#[cfg(feature = "consensus")]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn a_draining_node_awaits_the_partition_that_it_has_proposed() {
+    run(&Options::of_seed(1_798_859_742).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 // Catches: an oracle that judges a write by the owners of an epoch that began after its commit, in the same input.
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]

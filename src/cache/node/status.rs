@@ -255,9 +255,14 @@ impl CacheNode {
         if self.shared.peers().has_begun_drain()
             && !self.closed
             && let Some(strong) = self.shared.replicas.strong()
-            && strong.is_needed_as_voter(taker, &self.shared.membership, &self.shared.settings)
         {
-            return false;
+            let membership = &self.shared.membership;
+            let settings = &self.shared.settings;
+            let may_any_stay = taker || membership.is_any_absent();
+            let awaits_decision = may_any_stay && strong.has_proposed_owner(&settings.me);
+            if awaits_decision || strong.is_needed_as_voter(taker, membership, settings) {
+                return false;
+            }
         }
         let done = |replica: &Replica| {
             replica.state() == OwnerState::Absent || (!taker && replica.store().is_empty())

@@ -240,6 +240,12 @@ impl Strong {
             && !peers.participants().any(is_old)
     }
 
+    /// Returns true if an undecided proposal of this node names `owner`. A proposal cannot be recalled, so a node that
+    /// left after proposing itself could become a partition's only owner, and stall it.
+    pub(super) fn has_proposed_owner(&self, owner: &Peer) -> bool {
+        self.consensus.wishes().any(|change| change.config.has(owner))
+    }
+
     /// Returns `true` during a drain, until every other participant has reported that it has applied as much of the log
     /// as this node.
     fn is_ahead(&self, membership: &Membership, me: &Peer) -> bool {
