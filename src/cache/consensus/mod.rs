@@ -299,8 +299,8 @@ impl Consensus {
     }
 
     /// Returns true if this node's drain (its orderly departure) must wait: the node is a voter, the group is still
-    /// passing through two voters, or no leader has confirmed the drain. An unaware leader may be promoting this node
-    /// right now.
+    /// passing through two voters, or the group may yet give the node a role. A leader that has not confirmed the drain
+    /// may be promoting it right now. A proposal, even a withdrawn one, may make it a partition's only owner.
     ///
     /// `confirmed` has the peers that know of the drain, each with its applied index when it confirmed that.
     pub(crate) fn needs_me(&self, confirmed: &BTreeMap<Peer, u64>) -> bool {
@@ -311,7 +311,9 @@ impl Consensus {
         let confirmed_at = group.leader().and_then(|leader| confirmed.get(&leader.peer));
         let is_confirmed = confirmed_at.is_some_and(|index| group.applied() >= *index);
         let is_voter = group.voters().any(|voter| *voter == self.me);
-        !is_confirmed || is_voter || group.is_pair(self.voters)
+        let has_proposed_itself = self.wishes().any(|change| change.config.has(&self.me.peer));
+        let may_get_role = !is_confirmed || has_proposed_itself || !self.has_applied_all();
+        is_voter || group.is_pair(self.voters) || may_get_role
     }
 
     /// Returns true if the group is configured to tolerate the loss of a voter, and currently does not.

@@ -925,8 +925,6 @@ impl CacheNode {
                     if let Some((strong, _)) = self.shared.strong_mut() {
                         strong.withdraw(&change);
                     }
-                    // A drain may be waiting for this proposal.
-                    self.shared.outbox.mark_changed();
                 }
                 ReplicaEffect::Written { ticket: id, result } => match self.calls.partition_of(id) {
                     Some(partition) => {

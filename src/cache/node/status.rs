@@ -248,21 +248,16 @@ impl CacheNode {
     /// Returns `true` if the shard is closed, or has nothing left to hand over after [`CacheNode::drain`].
     ///
     /// A node that holds records but has no peer to take them is not drained. The caller decides how long to
-    /// wait for one.
+    /// wait for one. In a `Strong` cache, the drain also waits while the consensus group needs the node.
     pub fn is_drained(&self) -> bool {
         let taker = self.has_taker();
         #[cfg(feature = "consensus")]
         if self.shared.peers().has_begun_drain()
             && !self.closed
             && let Some(strong) = self.shared.replicas.strong()
+            && strong.is_needed_by_group(taker, &self.shared.membership, &self.shared.settings)
         {
-            let membership = &self.shared.membership;
-            let settings = &self.shared.settings;
-            let may_any_stay = taker || membership.is_any_absent();
-            let awaits_decision = may_any_stay && strong.has_proposed_owner(&settings.me);
-            if awaits_decision || strong.is_needed_as_voter(taker, membership, settings) {
-                return false;
-            }
+            return false;
         }
         let done = |replica: &Replica| {
             replica.state() == OwnerState::Absent || (!taker && replica.store().is_empty())

@@ -213,7 +213,7 @@ impl Strong {
     /// (`has_taker` is false), with two exceptions. A node is missing and may be one that stays, or a lost owner has
     /// yet to be removed. Or a peer lacks some of this node's log, and a successor group inherits only the decisions
     /// that its founders know.
-    pub(super) fn is_needed_as_voter(
+    pub(super) fn is_needed_by_group(
         &self,
         has_taker: bool,
         membership: &Membership,
@@ -238,12 +238,6 @@ impl Strong {
         let is_old = |peer: &Peer| peers.has(peer, Capability::CacheHeals) == Some(false);
         (has_taker || membership.is_any_absent() || misses_any || self.is_ahead(membership, &settings.me))
             && !peers.participants().any(is_old)
-    }
-
-    /// Returns true if an undecided proposal of this node names `owner`. A proposal cannot be recalled, so a node that
-    /// left after proposing itself could become a partition's only owner, and stall it.
-    pub(super) fn has_proposed_owner(&self, owner: &Peer) -> bool {
-        self.consensus.wishes().any(|change| change.config.has(owner))
     }
 
     /// Returns `true` during a drain, until every other participant has reported that it has applied as much of the log
@@ -438,12 +432,14 @@ impl Strong {
     /// Submits a change of a partition's config to the group, and requests leases at once from the owners that it
     /// names.
     pub(super) fn propose(&mut self, change: Change, now: Duration) {
+        self.touched = true;
         self.consensus.propose(change, now);
         self.leases.renew_now(now);
     }
 
     /// Stops resubmitting a change that its replica no longer wants.
     pub(super) fn withdraw(&mut self, change: &Change) {
+        self.touched = true;
         self.consensus.withdraw(change);
     }
 

@@ -22,6 +22,8 @@ mod corpus;
 mod golden;
 mod membership;
 mod replication;
+#[cfg(feature = "consensus")]
+mod strong_drain;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
