@@ -212,7 +212,8 @@ mod mutations {
     #[tokio::test(start_paused = true)]
     #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
     async fn ignore_payloads() {
-        let config = HistoryConfig::new("sim");
+        // The records of the key expire before the heal, so only the payload identifies the retry.
+        let config = HistoryConfig::new("sim").idempotency_window(std::time::Duration::from_secs(5));
         assert_eq!(released::most_copies_of_a_retry(config.clone()).await, 1);
         assert_eq!(released::most_copies_of_a_retry(MergeMutation::IgnorePayloads.apply(config)).await, 2);
     }

@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use super::head::Head;
 use super::merge::Known;
 use super::{
-    Edit, HEAD_TTL, Heads, Mark, MergeMutation, Origin, Planner, Retention, Slot, Stored, Write, decode,
-    encode, put, split_into_entries,
+    Edit, HEAD_TTL, Heads, Mark, MergeMutation, Origin, Planner, Retention, Slot, Stored, Write, decode, put,
+    split_into_entries,
 };
 use crate::cache::term::Term;
 
@@ -239,11 +239,6 @@ impl<'a> Planner<'a> {
 
     fn delete(&mut self, keys: &[Term]) {
         self.writes.extend(split_into_entries(keys, Term::encoded_len, Write::DeleteKeys));
-    }
-
-    /// Returns the start of the keys of one variant of [`Slot`].
-    fn prefix(&self, variant: u32) -> Term {
-        encode(&(false, &self.command.log, variant))
     }
 
     /// Returns the records of messages whose keys start with `prefix`.

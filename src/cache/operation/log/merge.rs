@@ -26,6 +26,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::head::Head;
+use super::recovered::RecoveredOrigins;
 use super::{
     Appended, CACHE_PREFIX, Extent, HEAD_TTL, Heads, Mark, MergeMutation, Moved, Origin, Planner, Retention,
     Slot, Stored, Tail, Trailer, WRITER_TTL, decode, encode, pinned, put,
@@ -190,6 +191,9 @@ impl Planner<'_> {
             self.tally.lost = self.tally.lost.saturating_add(missing);
         }
         let mut known = self.scan(&head.extent, shared.unwrap_or(0), loser);
+        let lacks_origins = batch.iter().any(|(stored, _)| stored.origin.0.is_none());
+        let recovered =
+            if lacks_origins { RecoveredOrigins::read(self) } else { RecoveredOrigins::default() };
         let mut tail = self.open_tail(head, retention);
         let mut latest =
             self.message_until(&head.extent, head.extent.last).map_or(self.now, |(_, until)| until);
@@ -207,12 +211,7 @@ impl Planner<'_> {
                 self.tally.lost = self.tally.lost.saturating_add(1);
                 continue;
             }
-            // A message of release 0.1.1 has no origin but its mark.
-            let mut origin = stored.origin.0.unwrap_or(Origin {
-                writer: mark.epoch,
-                number: mark.offset,
-                ..Origin::default()
-            });
+            let mut origin = stored.origin.0.unwrap_or_else(|| recovered.origin_at(mark));
             if self.has_append(head, &known, &origin)
                 || self.has_key(head, &known, &origin, mark, age, retention)
             {

@@ -57,6 +57,7 @@ mod head;
 mod listing;
 mod merge;
 mod read;
+mod recovered;
 mod rules;
 mod trailer;
 
@@ -504,6 +505,11 @@ impl<'a> Planner<'a> {
 
     fn key(&self, slot: &Slot<'_>) -> Term {
         slot.key(&self.command.log)
+    }
+
+    /// Returns the start of the keys of one variant of [`Slot`].
+    fn prefix(&self, variant: u32) -> Term {
+        encode(&(false, &self.command.log, variant))
     }
 
     fn get<T: DeserializeOwned>(&self, slot: &Slot<'_>) -> Option<T> {

@@ -257,6 +257,27 @@ fn a_message_without_an_origin_is_recognized_by_its_payload() {
     }
 }
 
+// Catches: doubling a message that was written beside an old node, if its key or its append is repeated after it has
+// moved.
+#[test]
+fn a_retry_finds_a_moved_message_that_had_no_origin() {
+    let (mut many, mut few) = sides(10);
+    many.append(1, 1, "a");
+    few.keeps_both = false;
+    few.append(2, 1, "k:once");
+    few.append(2, 2, "x k:once y");
+    few.keeps_both = true;
+    few.append(4, 1, "z");
+    let mut healed = many.heal(&few);
+    let merged = healed.merged();
+    assert_eq!(merged, "shared a k:once@2 x@3 y@4 z@5");
+    for (writer, number, texts, offsets) in [(3, 1, "k:once", &[3][..]), (2, 2, "x k:once y", &[4, 3, 5])] {
+        let duplicates = healed.append(writer, number, texts).duplicates;
+        assert_eq!(healed.merged(), merged);
+        assert_eq!(duplicates.values().map(|mark| mark.offset).collect::<Vec<_>>(), offsets);
+    }
+}
+
 /// A change here breaks rolling upgrades. Each encoding starts with that of release 0.1.1.
 #[test]
 fn golden_bytes_of_the_extensions() {
