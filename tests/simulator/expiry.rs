@@ -55,6 +55,13 @@ fn a_node_that_stops_during_a_break_leaves_the_view() {
     run_with_expiry(&Options::of_seed(1_798_843_857).steps(400)).unwrap();
 }
 
+// Catches: drains that end a consensus group just after its founding, so that its successor reports a loss.
+#[test]
+#[cfg(feature = "consensus")]
+fn drains_spare_a_group_that_has_just_been_established() {
+    run_with_expiry(&Options::of_seed(1_798_868_510).steps(400)).unwrap();
+}
+
 // Catches: an owner that takes its own primary's stride for another side's, and then stalls despite `AnySide`.
 #[test]
 fn the_last_owner_continues_after_a_stride_that_included_it() {

@@ -304,10 +304,11 @@ impl Consensus {
     ///
     /// `confirmed` has the peers that know of the drain, each with its applied index when it confirmed that.
     pub(crate) fn needs_me(&self, confirmed: &BTreeMap<Peer, u64>) -> bool {
-        if !self.is_viable() {
-            return false;
-        }
         let Some(group) = self.active() else { return false };
+        if !self.is_viable() {
+            // The leader may already have established the group with this node's vote.
+            return group.is_being_established();
+        }
         let confirmed_at = group.leader().and_then(|leader| confirmed.get(&leader.peer));
         let is_confirmed = confirmed_at.is_some_and(|index| group.applied() >= *index);
         let is_voter = group.voters().any(|voter| *voter == self.me);

@@ -160,6 +160,12 @@ impl Group {
         self.raw.raft.raft_log.last_index()
     }
 
+    /// Returns true if this node has logged the entry that establishes the group, but has not applied it.
+    pub(super) fn is_being_established(&self) -> bool {
+        let mut unapplied = self.raw.store().unapplied().filter_map(message::from_entry);
+        unapplied.any(|payload| payload == EntryPayload::Established)
+    }
+
     /// Returns the voters and learners, and the nodes that an unapplied entry adds.
     pub(super) fn logged_members(&self) -> Vec<Peer> {
         let added = self.raw.store().unapplied().filter_map(|entry| match message::from_entry(entry)? {

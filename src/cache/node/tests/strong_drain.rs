@@ -1,4 +1,4 @@
-//! Tests of a drain from a `Strong` cache, while the consensus group may still make the node an owner.
+//! Tests of a drain from a `Strong` cache, while the consensus group has decisions pending.
 
 use super::*;
 use crate::cache::config::WriteMode;
@@ -38,6 +38,26 @@ fn assert_all_served(net: &mut Net, config: &CacheConfig) {
     for partition in PartitionId::all(config.partitions) {
         net.put(&caller, &key_of(config, partition), 1).unwrap();
     }
+}
+
+// Catches: a voter that leaves at once because it has not learned yet that the group is established.
+#[test]
+fn a_drain_awaits_a_group_that_may_be_established() {
+    let config = strong(1);
+    let mut net = Net::new(1);
+    net.lose = Some(Box::new(|_, _, message| format!("{message:?}").contains("established: true")));
+    NAMES.iter().for_each(|name| net.open(name, &config));
+    net.see(&NAMES);
+    net.run_for(SECOND / 2);
+    let is_established = |name| net.node(name).shared.replicas.strong().unwrap().consensus().is_established();
+    assert!(is_established("a"));
+    let learners = learners(&net);
+    let voter = NAMES.into_iter().find(|name| !learners.contains(name) && !is_established(name)).unwrap();
+    net.with(voter, |node, now| node.drain(now));
+    assert!(!net.node(voter).is_drained());
+    net.lose = None;
+    net.run_for(SECOND * 10);
+    assert!(net.node(voter).is_drained());
 }
 
 // Catches: a node that leaves while its proposal to create a partition is on its way to the leader.
