@@ -236,7 +236,8 @@ impl Stored {
     }
 }
 
-/// The identity of a message, which is the same in every log that has it.
+/// The identity of a message, which is the same in every log that has it. Only a [recovered] origin can differ between
+/// two logs, and `former` then identifies the message.
 #[derive(Default, Serialize, Deserialize)]
 struct Origin {
     /// The writer and the number of the append that added the message, and the message's index in that append.
