@@ -268,6 +268,15 @@ impl RaftMessage {
         Some(message)
     }
 
+    /// Returns true if the message submits the restart of a partition.
+    pub(super) fn proposes_restart(&self) -> bool {
+        let has_restart = |entry: &LogEntry| match &entry.logged {
+            EntryPayload::Changes(changes) => changes.iter().any(Change::is_restart),
+            EntryPayload::Nothing | EntryPayload::Established | EntryPayload::Member(..) => false,
+        };
+        self.kind == Kind::Propose && self.entries.iter().any(has_restart)
+    }
+
     /// Returns true if the number of entries and all terms and indices are within the limits.
     fn is_bounded(&self) -> bool {
         let own = [self.term, self.log_term, self.index, self.commit, self.commit_term, self.reject_hint];

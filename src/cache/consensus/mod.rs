@@ -112,6 +112,7 @@ mod replication;
 mod state;
 #[cfg(test)]
 mod tests;
+mod withdrawals;
 
 pub(crate) use defunct::Defunct;
 use defunct::Evidence;
@@ -122,6 +123,7 @@ use recovery::Recovery;
 pub use replication::CopyMessage;
 pub(crate) use replication::{SearchMessage, StrongContext, StrongReplica};
 pub use state::{Change, Decided, Member, Role};
+use withdrawals::Withdrawals;
 
 /// The interval of the Raft library's logical clock.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
@@ -203,6 +205,7 @@ pub struct Consensus {
     evidence: Evidence,
     recovery: Recovery,
     proposals: BTreeMap<PartitionId, Proposal>,
+    withdrawals: Withdrawals,
     next_tick: Duration,
     effects: VecDeque<ConsensusEffect>,
     rules: Rules,
@@ -231,6 +234,7 @@ impl Consensus {
             evidence: Evidence::default(),
             recovery: Recovery::default(),
             proposals: BTreeMap::new(),
+            withdrawals: Withdrawals::default(),
             next_tick: now + TICK,
             effects: VecDeque::new(),
             rules: Rules::default(),
@@ -299,8 +303,9 @@ impl Consensus {
     }
 
     /// Returns true if this node's drain (its orderly departure) must wait: the node is a voter, the group is still
-    /// passing through two voters, or the group may yet give the node a role. A leader that has not confirmed the drain
-    /// may be promoting it right now. A proposal, even a withdrawn one, may make it a partition's only owner.
+    /// being established or passing through two voters, or the group may yet give the node a role. An unapplied entry,
+    /// or a leader that has not confirmed the drain, may promote it. A proposal, even a withdrawn one, may make it a
+    /// partition's only owner.
     ///
     /// `confirmed` has the peers that know of the drain, each with its applied index when it confirmed that.
     pub(crate) fn needs_me(&self, confirmed: &BTreeMap<Peer, u64>) -> bool {
@@ -313,8 +318,9 @@ impl Consensus {
         let is_confirmed = confirmed_at.is_some_and(|index| group.applied() >= *index);
         let is_voter = group.voters().any(|voter| *voter == self.me);
         let has_proposed_itself = self.wishes().any(|change| change.config.has(&self.me.peer));
-        let may_get_role = !is_confirmed || has_proposed_itself || !self.has_applied_all();
-        is_voter || group.is_pair(self.voters) || may_get_role
+        let may_become_voter = !is_confirmed || !self.has_applied_all();
+        let may_become_owner = has_proposed_itself || self.withdrawals.is_any_in_doubt();
+        is_voter || group.is_pair(self.voters) || may_become_voter || may_become_owner
     }
 
     /// Returns true if the group is configured to tolerate the loss of a voter, and currently does not.
@@ -678,6 +684,7 @@ impl Consensus {
     pub fn withdraw(&mut self, change: &Change) {
         if self.wish(change.partition) == Some(change) {
             self.proposals.remove(&change.partition);
+            self.withdrawals.record(change);
         }
     }
 }
@@ -708,7 +715,7 @@ impl Consensus {
         group.manage_membership(&self.members, &self.draining, &self.zones, self.voters);
         if group.state().established && group.has_leader() {
             let mut changes = Vec::new();
-            for proposal in self.proposals.values_mut() {
+            for proposal in self.proposals.values_mut().chain(self.withdrawals.marker_mut()) {
                 if proposal.retry_at <= now {
                     proposal.retry_at = now + RETRY_INTERVAL;
                     changes.push(proposal.change.clone());
@@ -744,6 +751,7 @@ impl Consensus {
             let current = state.configs.get(partition).map(|config| &config.epoch);
             current == proposal.change.expect.as_ref()
         });
+        self.withdrawals.handle_refused(&progress.refused);
         if progress.restored {
             progress.decided.extend(state.configs.keys());
         }

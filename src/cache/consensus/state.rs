@@ -72,6 +72,11 @@ pub struct Change {
 }
 
 impl Change {
+    /// Returns true if the change restarts an existing partition after a loss.
+    pub(super) fn is_restart(&self) -> bool {
+        self.expect.is_some() && self.config.born == self.config.epoch.counter
+    }
+
     /// Returns true if the change may follow `current`. Only the primary may add owners or hand over. Another
     /// owner may make itself primary, and drop owners as it does so. A partition starts empty only when it is
     /// new, or when the proposer restarts it with itself as primary.
@@ -85,7 +90,7 @@ impl Change {
         if self.config.epoch.counter != current.epoch.counter.saturating_add(1) {
             return false;
         }
-        if self.config.born == self.config.epoch.counter {
+        if self.is_restart() {
             // The operator has accepted the loss.
             return self.by == self.config.epoch.primary;
         }

@@ -65,6 +65,8 @@ pub(super) struct Progress {
     pub(super) messages: Vec<(Peer, RaftMessage)>,
     /// The partitions for which an applied entry has decided a new config: epoch, primary and owners.
     pub(super) decided: BTreeSet<PartitionId>,
+    /// The changes in the applied entries that took no effect.
+    pub(super) refused: Vec<Change>,
     /// True if a snapshot was installed, so that any config may have changed.
     pub(super) restored: bool,
 }
@@ -224,6 +226,10 @@ impl Group {
     }
 
     pub(super) fn step(&mut self, from: &Member, message: RaftMessage) {
+        // A follower would forward it, and it could then arrive after the marker of its withdrawal. The sender retries.
+        if message.proposes_restart() && !self.is_leader() {
+            return;
+        }
         let sender_id = raft_id(from);
         let own_id = raft_id(&self.me);
         if self.senders.len() > MAX_SENDERS {
@@ -339,9 +345,10 @@ impl Group {
             match logged {
                 Some(EntryPayload::Changes(changes)) => {
                     for change in changes {
-                        let partition = change.partition;
-                        if log.state.apply_change(change) {
-                            progress.decided.insert(partition);
+                        if log.state.apply_change(change.clone()) {
+                            progress.decided.insert(change.partition);
+                        } else {
+                            progress.refused.push(change);
                         }
                     }
                 }

@@ -8,7 +8,7 @@
 //! proposer. That node cannot prove that it has every write, and always reports a loss.
 
 use super::search::{LogEnd, SearchMessage};
-use super::{Change, Decided, RETRY_INTERVAL, StrongContext, StrongReplica};
+use super::{Decided, RETRY_INTERVAL, StrongContext, StrongReplica};
 use crate::cache::error::CacheError;
 use crate::cache::replica::{CacheEvent, ReplicaEffect};
 use crate::cache::version::Epoch;
@@ -107,10 +107,7 @@ impl StrongReplica {
     /// Continues an operator's restart. Withdraws any undecided one if an owner is back or the group cannot decide: by
     /// the time it can again, after a split, the owners may be back too. Returns true if a restart is still pending.
     pub(super) fn reconsider_loss(&mut self, ctx: StrongContext<'_>) -> bool {
-        let is_loss = |proposal: &&Change| {
-            proposal.expect.is_some() && proposal.config.born == proposal.config.epoch.counter
-        };
-        let proposal = ctx.consensus.wish(self.id).filter(is_loss);
+        let proposal = ctx.consensus.wish(self.id).filter(|proposal| proposal.is_restart());
         if !self.may_restart(ctx) {
             self.end_search();
             self.effects.extend(proposal.cloned().map(ReplicaEffect::Withdraw));

@@ -22,6 +22,29 @@ fn learners(net: &Net) -> Vec<&'static str> {
     NAMES.into_iter().filter(|name| !voters.contains(&peer(name))).collect()
 }
 
+fn leader(net: &Net) -> &'static str {
+    let leads = |name: &&str| net.node(name).shared.replicas.strong().unwrap().consensus().is_leader();
+    NAMES.into_iter().find(leads).unwrap()
+}
+
+/// Cuts off the owners of the only partition. Returns a learner on the other side.
+fn cut_off_owners(net: &mut Net) -> &'static str {
+    let wanted = net.node("a").status(PartitionId::new(0)).wanted;
+    let (owners, others): (Vec<_>, Vec<_>) = NAMES.into_iter().partition(|name| wanted.contains(&peer(name)));
+    net.see(&owners);
+    net.see(&others);
+    net.run_for(SECOND * 5);
+    let voters = net.node(others[0]).shared.replicas.strong().unwrap().voters();
+    others.into_iter().find(|name| !voters.contains(&peer(name))).unwrap()
+}
+
+/// Lets a node propose a restart, and then brings the owners back.
+fn propose_and_withdraw(net: &mut Net, name: &str) {
+    net.with(name, |node, now| node.accept_loss(PartitionId::new(0), now)).unwrap();
+    net.run_for(SECOND / 10);
+    net.see(&NAMES);
+}
+
 /// Drains a node for a while, lets the group decide, and stops the node as soon as it is drained.
 fn drain_and_stop(net: &mut Net, name: &str) {
     net.with(name, |node, now| node.drain(now));
@@ -74,22 +97,57 @@ fn a_drain_awaits_the_creation_of_a_partition() {
     assert_all_served(&mut net, &config);
 }
 
-// Catches: a node that leaves after withdrawing a restart which the leader has logged already.
+// Catches: a node that leaves after withdrawing a restart which the leader has logged already, whether or not the entry
+// has reached the node.
 #[test]
 fn a_drain_awaits_a_withdrawn_restart() {
-    let config = strong(1);
-    let partition = PartitionId::new(0);
-    let mut net = Net::of(1, &NAMES, &config);
-    let wanted = net.node("a").status(partition).wanted;
-    let (owners, others): (Vec<_>, Vec<_>) = NAMES.into_iter().partition(|name| wanted.contains(&peer(name)));
-    let learner = learners(&net).into_iter().find(|name| others.contains(name)).unwrap();
-    net.see(&owners);
-    net.see(&others);
-    net.run_for(SECOND * 5);
-    net.lose = raft("AppendResponse");
-    net.with(learner, |node, now| node.accept_loss(partition, now)).unwrap();
-    net.run_for(SECOND / 10);
-    net.see(&NAMES);
+    for lost in ["AppendResponse", "Append"] {
+        let config = strong(1);
+        let mut net = Net::of(1, &NAMES, &config);
+        let learner = cut_off_owners(&mut net);
+        net.lose = raft(lost);
+        propose_and_withdraw(&mut net, learner);
+        drain_and_stop(&mut net, learner);
+        assert_all_served(&mut net, &config);
+    }
+}
+
+// Catches: a drain that waits forever for a restart which no leader has logged; a marker that changes the partition.
+#[test]
+fn a_drain_ends_if_a_withdrawn_restart_was_lost() {
+    let mut net = Net::of(1, &NAMES, &strong(1));
+    net.put("a", "k", 7).unwrap();
+    let learner = cut_off_owners(&mut net);
+    net.lose = raft("Propose");
+    propose_and_withdraw(&mut net, learner);
     drain_and_stop(&mut net, learner);
-    assert_all_served(&mut net, &config);
+    let caller = net.names().remove(0);
+    assert_eq!(net.get(&caller, "k"), Some(7));
+}
+
+// Catches: a former leader that forwards a delayed restart, which then overrides the owners that have returned.
+#[test]
+fn a_withdrawn_restart_does_not_reach_the_next_leader() {
+    let mut net = Net::of(1, &NAMES, &strong(1));
+    net.put("a", "k", 7).unwrap();
+    let learner = cut_off_owners(&mut net);
+    let former = leader(&net);
+    net.hold = Some(Box::new(move |from, to, message| {
+        *from == peer(learner) && *to == peer(former) && raft("Propose").unwrap()(from, to, message)
+    }));
+    propose_and_withdraw(&mut net, learner);
+    net.lose = Some(Box::new(move |from, _, message| {
+        *from == peer(former) && format!("{message:?}").contains("RaftMessage")
+    }));
+    net.run_for(SECOND * 5);
+    net.lose = None;
+    assert_ne!(leader(&net), former);
+    net.with(learner, |node, now| node.drain(now));
+    net.run_for(SECOND * 5);
+    assert!(net.node(learner).is_drained());
+    net.hold = None;
+    net.deliver_queued(&peer(learner), &peer(former));
+    net.kill(learner);
+    net.run_for(SECOND * 5);
+    assert_eq!(net.get(former, "k"), Some(7));
 }
