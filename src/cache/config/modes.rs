@@ -104,7 +104,9 @@ impl Table {
 /// Raft leader and none of the owners. A node with a copy cannot finish a drain while the partition stalls.
 ///
 /// A copy that returns after the restart is discarded, because its records would contradict the reads and atomic
-/// operations since then. So reconnect the absent nodes before you call `accept_loss`.
+/// operations since then. So reconnect the absent nodes before you call `accept_loss`. A node that has been cut off
+/// from the voters delays its operations when it reconnects, until it knows of any restart, or for half of
+/// `operation_timeout` at most.
 ///
 /// An atomic operation waits until the partition's earlier writes are committed, so a partition executes one per round
 /// trip.

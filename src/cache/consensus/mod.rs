@@ -48,7 +48,7 @@
 //! need not agree, and their rates may differ by a tenth. A grant carries the grantor's applied Raft index
 //! and is usable only once the primary has applied that index, so it cannot hide an earlier takeover. A node
 //! grants no lease to a primary that it has proposed to replace. Only an operator's `accept_loss` overrides a
-//! lease.
+//! lease. A primary that it has overridden serves until it reconnects (see `hold`).
 //!
 //! # The Raft library
 //! Raft is provided by TiKV's `raft-rs` (crate `raft`). It does no I/O and reads no clock, so the simulator
@@ -104,6 +104,7 @@ use crate::types::{NodeId, Peer};
 
 mod defunct;
 mod group;
+mod hold;
 mod lease;
 mod log;
 mod message;
@@ -117,6 +118,7 @@ mod withdrawals;
 pub(crate) use defunct::Defunct;
 use defunct::Evidence;
 use group::{Group, Progress};
+pub(crate) use hold::Hold;
 pub(crate) use lease::Leases;
 pub use message::{ConsensusMessage, GroupId, RaftMessage};
 use recovery::Recovery;
@@ -302,6 +304,20 @@ impl Consensus {
         self.active().into_iter().flat_map(Group::voters).cloned().collect()
     }
 
+    /// Returns true if `peer` is a voter or a learner.
+    pub(crate) fn has_member(&self, peer: &Peer) -> bool {
+        self.active().is_some_and(|group| group.state().members.values().any(|member| member.peer == *peer))
+    }
+
+    /// Returns true if a proposal of this node, even a withdrawn one, may yet make it a primary in place of `primary`.
+    pub(crate) fn may_depose(&self, primary: &Peer) -> bool {
+        let deposes = |change: &Change| {
+            let expected = change.expect.as_ref().map(|epoch| &epoch.primary);
+            change.config.epoch.primary == self.me.peer && expected == Some(primary)
+        };
+        self.undecided().any(deposes)
+    }
+
     /// Returns true if this node's drain (its orderly departure) must wait: the node is a voter, the group is still
     /// being established or passing through two voters, or the group may yet give the node a role. An unapplied entry,
     /// or a leader that has not confirmed the drain, may promote it. A proposal, even a withdrawn one, may make it a
@@ -317,9 +333,8 @@ impl Consensus {
         let confirmed_at = group.leader().and_then(|leader| confirmed.get(&leader.peer));
         let is_confirmed = confirmed_at.is_some_and(|index| group.applied() >= *index);
         let is_voter = group.voters().any(|voter| *voter == self.me);
-        let has_proposed_itself = self.wishes().any(|change| change.config.has(&self.me.peer));
         let may_become_voter = !is_confirmed || !self.has_applied_all();
-        let may_become_owner = has_proposed_itself || self.withdrawals.is_any_in_doubt();
+        let may_become_owner = self.undecided().any(|change| change.config.has(&self.me.peer));
         is_voter || group.is_pair(self.voters) || may_become_voter || may_become_owner
     }
 
@@ -372,10 +387,15 @@ impl Consensus {
         self.proposals.values().map(|proposal| &proposal.change)
     }
 
+    /// Returns this node's proposals that may yet be decided, including withdrawn ones.
+    fn undecided(&self) -> impl Iterator<Item = &Change> {
+        self.wishes().chain(self.withdrawals.in_doubt())
+    }
+
     /// Returns the number of queued effects, proposals, log entries, configs and remembered senders, for
     /// checking that memory stays bounded.
     pub fn footprint(&self) -> usize {
-        self.effects.len() + self.proposals.len() + self.group.as_ref().map_or(0, Group::footprint)
+        self.effects.len() + self.undecided().count() + self.group.as_ref().map_or(0, Group::footprint)
     }
 
     /// Returns the group, unless it is frozen: not established, while this node has promised another one.

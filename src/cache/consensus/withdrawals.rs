@@ -5,13 +5,16 @@
 //! their order, and only a leader accepts a restart. Once the marker is applied, an earlier restart has thus been
 //! applied too, or is in a log that can no longer win an election.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Change, Decided, Proposal};
+use crate::cache::partition::PartitionId;
 use crate::cache::version::Epoch;
 
 #[derive(Debug, Default)]
 pub(super) struct Withdrawals {
+    in_doubt: BTreeMap<PartitionId, Change>,
     /// Numbers the markers, so that a duplicate of an earlier one does not count.
     count: u64,
     /// The marker of the latest withdrawal, until it is applied. It covers all partitions.
@@ -19,9 +22,9 @@ pub(super) struct Withdrawals {
 }
 
 impl Withdrawals {
-    /// Returns true if a withdrawn restart may yet be decided.
-    pub(super) fn is_any_in_doubt(&self) -> bool {
-        self.marker.is_some()
+    /// Returns the withdrawn restarts that may yet be decided.
+    pub(super) fn in_doubt(&self) -> impl Iterator<Item = &Change> {
+        self.in_doubt.values()
     }
 
     /// Returns the marker that must be submitted, like any other proposal.
@@ -30,6 +33,7 @@ impl Withdrawals {
     }
 
     pub(super) fn record(&mut self, withdrawn: &Change) {
+        self.in_doubt.insert(withdrawn.partition, withdrawn.clone());
         self.count += 1;
         let by = withdrawn.by.clone();
         // A change that expects no epoch creates the partition, and is refused unless its counter is 1.
@@ -41,7 +45,10 @@ impl Withdrawals {
 
     /// Handles the committed changes that took no effect.
     pub(super) fn handle_refused(&mut self, refused: &[Change]) {
-        self.marker.take_if(|marker| refused.contains(&marker.change));
+        if self.marker.as_ref().is_some_and(|marker| refused.contains(&marker.change)) {
+            self.marker = None;
+            self.in_doubt.clear();
+        }
     }
 }
 
@@ -49,7 +56,6 @@ impl Withdrawals {
 mod tests {
     use super::*;
     use crate::cache::consensus::state::State;
-    use crate::cache::partition::PartitionId;
     use crate::types::{Incarnation, NodeId, Peer};
 
     // Catches: a marker that peers drop or apply; taking an earlier marker for the latest one.
@@ -70,8 +76,8 @@ mod tests {
             markers.push(marker);
         }
         withdrawals.handle_refused(&markers[..1]);
-        assert!(withdrawals.is_any_in_doubt());
+        assert_eq!(withdrawals.in_doubt().next(), Some(&restart));
         withdrawals.handle_refused(&markers[1..]);
-        assert!(!withdrawals.is_any_in_doubt());
+        assert_eq!(withdrawals.in_doubt().next(), None);
     }
 }

@@ -40,7 +40,7 @@ const RENEW_HOLDS_FOR: Duration = Duration::from_secs(15);
 const MAX_NAMED_MISSING: usize = 16;
 
 /// Returns the time until which the primaries may hold their operations for a peer that connects now.
-fn hold_deadline(config: &CacheConfig, now: Duration) -> Duration {
+pub(super) fn hold_deadline(config: &CacheConfig, now: Duration) -> Duration {
     now.saturating_add(config.operation_timeout / 2)
 }
 

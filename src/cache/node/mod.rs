@@ -349,6 +349,10 @@ impl CacheNode {
         }
         if let Some(hello) = shared.membership.peers_mut().handle_up(peer, &shared.settings.config) {
             shared.send(peer.clone(), Lane::Control, hello);
+            #[cfg(feature = "consensus")]
+            if let Some((strong, shard)) = shared.strong_mut() {
+                strong.handle_link_up(peer, now, &shard);
+            }
             // The scope may count the peer before its `Hello` arrives.
             if shared.participants().departed.missing.contains(peer) {
                 shared.membership.await_replicas(peer, &shared.settings.config, now);

@@ -160,7 +160,7 @@ impl Server {
             Lookup::Answered(result) => return Some(result),
             Lookup::Evicted => return Some(Err(CacheError::Timeout { applied: Applied::Unknown })),
         }
-        if let Err(error) = check_serving(partition, epoch, shared) {
+        if let Err(error) = check_serving(partition, epoch, now, shared) {
             if shared.settings.rules.breaks(Mutation::BlindExecution) {
                 return Some(Ok(Reply { outcome: op.outcome(0), version: None }));
             }
@@ -245,12 +245,18 @@ fn limit_size(result: Result<Reply, CacheError>, shared: &Shared) -> (Result<Rep
 }
 
 /// Checks that this node is the serving primary, in the epoch `known` or a newer one. Otherwise returns
-/// `WrongOwner`, with a hint if another primary is known.
-fn check_serving(partition: PartitionId, known: Option<&Epoch>, shared: &Shared) -> Result<(), CacheError> {
+/// `WrongOwner`, with a hint if another primary is known, or `NotActive` during a hold.
+fn check_serving(
+    partition: PartitionId,
+    known: Option<&Epoch>,
+    now: Duration,
+    shared: &Shared,
+) -> Result<(), CacheError> {
     let Some(replica) = shared.replicas.of(partition) else {
         return Err(CacheError::NotActive { partition });
     };
     match replica.serving() {
+        Some(_) if shared.is_holding(now) => Err(CacheError::NotActive { partition }),
         Some(epoch) if known.is_none_or(|known| known <= epoch) => Ok(()),
         _ => {
             let config = replica.config().filter(|config| config.epoch.primary != shared.settings.me);
@@ -274,7 +280,7 @@ fn serve_read(
         return Err(CacheError::NotActive { partition });
     };
     let any_owner = options.read_mode == ReadMode::Local && replica.is_active();
-    let serving = check_serving(partition, known, shared);
+    let serving = check_serving(partition, known, now, shared);
     if !any_owner && !shared.settings.rules.breaks(Mutation::BlindExecution) {
         serving.clone()?;
         if !shared.may_read(replica, now) {

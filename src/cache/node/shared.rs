@@ -116,6 +116,19 @@ impl Shared {
         replica.may_read(self.context(now))
     }
 
+    /// Returns `true` while the primaries of a `Strong` cache delay all operations, because this node has just returned
+    /// to its consensus group.
+    #[inline]
+    pub(super) fn is_holding(&self, now: Duration) -> bool {
+        #[cfg(feature = "consensus")]
+        if let Some(strong) = self.replicas.strong() {
+            return strong.is_holding(now);
+        }
+        #[cfg(not(feature = "consensus"))]
+        let _ = now;
+        false
+    }
+
     /// Executes a read on a replica, and stamps the result with the replica's last write.
     pub(super) fn read_replica(&self, replica: &Replica, read: &ReadCommand) -> Result<Reply, CacheError> {
         let outcome = read.read(replica.store(), &self.settings.config)?;

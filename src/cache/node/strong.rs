@@ -13,14 +13,14 @@ use serde::{Deserialize, Serialize};
 
 use super::any_replica::Replica;
 use super::effect::Shard;
-use super::membership::Membership;
+use super::membership::{Membership, hold_deadline};
 use super::message::CacheMessage;
 use super::outbox::Outbox;
 use super::settings::Settings;
 use super::tagged::Message;
 use crate::cache::consensus::{
-    Change, Consensus, ConsensusEffect, ConsensusMessage, CopyMessage, Decided, Defunct, GroupId, Leases,
-    Member, SearchMessage,
+    Change, Consensus, ConsensusEffect, ConsensusMessage, CopyMessage, Decided, Defunct, GroupId, Hold,
+    Leases, Member, SearchMessage, TICK,
 };
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::partition::PartitionId;
@@ -76,6 +76,7 @@ pub(crate) enum LossMessage {
 pub(super) struct Strong {
     consensus: Consensus,
     leases: Leases,
+    hold: Hold,
     /// Set by any input that may have changed `health`.
     touched: bool,
     /// The health as last reported.
@@ -173,6 +174,7 @@ impl Strong {
         Some(Box::new(Self {
             consensus: Consensus::new(me, expected, settings.config.replicas, seed, now),
             leases: Leases::default(),
+            hold: Hold::default(),
             touched: false,
             health: Health::default(),
             draining_since: None,
@@ -191,6 +193,10 @@ impl Strong {
 
     pub(super) fn leases(&self) -> &Leases {
         &self.leases
+    }
+
+    pub(super) fn is_holding(&self, now: Duration) -> bool {
+        self.hold.is_active(self.consensus.heard(), now)
     }
 
     /// Returns `true` if the group still depends on this node, so that its drain must wait.
@@ -287,6 +293,7 @@ impl Strong {
         self.consensus.set_evidence(ended, outdated);
         self.consensus.set_draining(participants.draining.iter().cloned().collect());
         self.consensus.set_zones(participants.zones.clone());
+        self.hold.retain(|peer| peers.may_take_part(peer));
         self.drain_confirmed.retain(|peer, _| participants.live.contains(peer));
         if peers.has_begun_drain() && self.draining_since.is_none() {
             self.draining_since = Some(now);
@@ -312,6 +319,22 @@ impl Strong {
     /// Returns `false` if this node knows another group.
     pub(super) fn handle_stalled_group(&mut self, group: &GroupId) -> bool {
         self.consensus.handle_stalled_group(group)
+    }
+
+    /// Handles a new link, whose handshake has yet to complete. Begins a [`Hold`] if this node has been cut off from a
+    /// majority of the voters.
+    pub(super) fn handle_link_up(&mut self, peer: &Peer, now: Duration, shard: &Surroundings<'_>) {
+        if !self.consensus.has_member(peer) {
+            return;
+        }
+        let voters = self.voters();
+        let is_reached =
+            |voter: &&Peer| **voter == shard.settings.me || shard.membership.peers().is_up(voter);
+        if voters.iter().filter(is_reached).count() * 2 <= voters.len() {
+            let deadline = hold_deadline(&shard.settings.config, now);
+            self.hold.begin(deadline, self.consensus.heard(), now);
+        }
+        self.hold.handle_reconnect(peer, now);
     }
 
     pub(super) fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {
@@ -350,12 +373,8 @@ impl Strong {
         now: Duration,
         shard: &mut Surroundings<'_>,
     ) {
-        let deposes_requester = |change: &Change| {
-            let primary = change.expect.as_ref().map(|epoch| &epoch.primary);
-            change.config.epoch.primary == shard.settings.me && primary == Some(from)
-        };
         if !shard.membership.participants().live.contains(from)
-            || self.consensus.wishes().any(deposes_requester)
+            || self.consensus.may_depose(from)
             || self.consensus.is_between_groups()
         {
             return;
@@ -380,6 +399,7 @@ impl Strong {
         }
         let asked = Duration::from_micros(asked);
         self.leases.handle_grant(from, asked, heard, now);
+        self.hold.handle_grant(from, heard);
         if self.draining_since.is_some_and(|since| since < asked) {
             self.drain_confirmed.entry(from.clone()).or_insert(heard);
             self.touched = true;
@@ -404,7 +424,8 @@ impl Strong {
 // Commands and outputs.
 impl Strong {
     /// Requests a lease from every other owner of the partitions that this node leads or has a proposal for.
-    /// A draining node asks all participants, whose grants confirm the drain and report their progress.
+    /// A draining node asks all participants, whose grants confirm the drain and report their progress. A [`Hold`]
+    /// adds the members that it awaits.
     fn ask_for_leases(&mut self, now: Duration, shard: &mut Surroundings<'_>) {
         let me = &shard.settings.me;
         let led =
@@ -419,6 +440,11 @@ impl Strong {
         asked.remove(me);
         self.leases.remove_expired(now);
         self.leases.schedule_renewal(now);
+        if self.is_holding(now) {
+            asked.extend(self.hold.awaited().cloned());
+            // A member ignores requests until this node is in its view, and operations wait for the answer.
+            self.leases.renew_now(now + TICK);
+        }
         for owner in asked {
             shard.send_strong(owner, StrongMessage::Ask { asked: micros(now) });
         }

@@ -316,7 +316,11 @@ impl Calls {
         let partition = pending.partition;
         let Some(replica) = shared.replicas.of(partition) else { return };
         if replica.serving().is_some() {
-            self.execute(id, now, shared);
+            if shared.is_holding(now) {
+                self.back_off(id, CacheError::NotActive { partition }, now);
+            } else {
+                self.execute(id, now, shared);
+            }
             return;
         }
         if pending.last_error.is_some() && now >= pending.options.deadline {

@@ -23,7 +23,7 @@ mod golden;
 mod membership;
 mod replication;
 #[cfg(feature = "consensus")]
-mod strong_drain;
+mod strong_mode;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 

@@ -1,0 +1,98 @@
+//! Tests of owners that return to the consensus group, which may have restarted their partition.
+
+use super::*;
+
+/// Returns a cluster on links with latency, and the primary of its only partition. The key `old` has the value 7.
+fn cluster(seed: u64) -> (Net, String) {
+    let mut net = Net::of(seed, &NAMES, &strong(1));
+    net.max_delay_ms = Some(10);
+    net.put("a", "old", 7).unwrap();
+    let primary = net.primary(PartitionId::new(0)).unwrap();
+    (net, primary)
+}
+
+/// Begins a read and a write, lets the group decide, and checks that the restarted partition has served both.
+fn assert_served_after_restart(net: &mut Net, caller: &str) {
+    let (partition, put) = put_of(&strong(1), "new", 8);
+    let read = net.begin(caller, partition, get_of("old"), |_| {});
+    let write = net.begin(caller, partition, put, |_| {});
+    net.run_for(SECOND);
+    net.lose = None;
+    net.run_for(SECOND * 4);
+    assert_eq!(net.get(caller, "old"), None, "the partition has not restarted");
+    net.answer(write).unwrap().unwrap();
+    assert_eq!(net.get(caller, "new"), Some(8));
+    assert_eq!(value(net.answer(read).unwrap().unwrap()), None);
+}
+
+fn grants() -> Filter<Message> {
+    Some(Box::new(|_, _, message| format!("{message:?}").contains("Grant {")))
+}
+
+/// Returns the time that a successful write takes.
+fn time_put(net: &mut Net, caller: &str) -> Duration {
+    let start = net.now;
+    net.put(caller, "new", 8).unwrap();
+    net.now - start
+}
+
+// Catches: a former primary that serves its own callers between the heal and the arrival of the group's log.
+#[test]
+fn a_returning_primary_learns_of_a_restart_before_it_serves() {
+    each_seed(|seed| {
+        let (mut net, primary) = cluster(seed);
+        let learner = cut_off_owners(&mut net);
+        net.with(learner, |node, now| node.accept_loss(PartitionId::new(0), now)).unwrap();
+        net.run_for(SECOND * 2);
+        net.lose = raft("Append");
+        net.see(&NAMES);
+        assert_served_after_restart(&mut net, &primary);
+    });
+}
+
+// Catches: a lease from a node whose withdrawn restart is still decided; serving forwarded operations during the hold.
+#[test]
+fn a_returning_primary_awaits_an_undecided_restart() {
+    each_seed(|seed| {
+        let (mut net, primary) = cluster(seed);
+        let learner = cut_off_owners(&mut net);
+        net.lose = raft("AppendResponse");
+        propose_and_withdraw(&mut net, learner);
+        net.sent.clear();
+        net.run_for(SECOND / 4);
+        let is_grant = grants().unwrap();
+        let leases = net
+            .sent
+            .iter()
+            .filter(|(from, to, message)| *to == peer(&primary) && is_grant(from, to, message));
+        let grantors: BTreeSet<&Peer> = leases.map(|(from, _, _)| from).collect();
+        assert!(grantors.contains(&peer(leader(&net))));
+        assert!(!grantors.contains(&peer(learner)));
+        assert_served_after_restart(&mut net, learner);
+    });
+}
+
+// Catches: a hold that always lasts until its deadline, or that a silent member prolongs.
+#[test]
+fn a_hold_ends_with_the_grants_or_at_its_deadline() {
+    for (lost, limit) in [(None, SECOND), (grants(), SECOND * 3)] {
+        let (mut net, primary) = cluster(1);
+        cut_off_owners(&mut net);
+        net.lose = lost;
+        net.see(&NAMES);
+        assert!(time_put(&mut net, &primary) < limit);
+    }
+}
+
+// Catches: a hold on the side that has stayed with the voters.
+#[test]
+fn a_returning_node_delays_no_other_primary() {
+    let (mut net, primary) = cluster(1);
+    let owners = net.node("a").status(PartitionId::new(0)).owners;
+    let absent = NAMES.into_iter().find(|name| !owners.contains(&peer(name))).unwrap();
+    net.cut(absent, &primary);
+    net.run_for(SECOND);
+    net.lose = grants();
+    net.link(absent, &primary);
+    assert!(time_put(&mut net, &primary) <= SECOND / 10);
+}
