@@ -1,9 +1,9 @@
 //! Delays the operations of a node that returns to its Raft group, until it knows of any restart of its partitions.
 //!
 //! A primary with all its owners serves without the group. While it is cut off from a majority of the voters, the group
-//! can thus restart the partition beside it. So the returning node awaits a [lease](super::lease) from each member that
-//! reconnects. A member grants none while its own proposal to replace that primary may be decided, and the grant names
-//! the decisions that the node must apply first.
+//! can thus restart the partition beside it. So the returning node awaits a [lease](super::lease) from each peer that
+//! connects, even an unknown one: the group may have replaced its members meanwhile. A peer grants none while its own
+//! proposal to replace that primary may be decided, and the grant names the decisions that the node must apply first.
 //!
 //! The hold has a deadline, because a partition with all its owners must keep serving if the group stays out of reach.
 
@@ -14,9 +14,9 @@ use crate::types::Peer;
 
 #[derive(Debug, Default)]
 pub(crate) struct Hold {
-    /// Until this time, each member that reconnects is awaited.
+    /// Until this time, each peer that connects is awaited.
     deadline: Duration,
-    /// The members that have reconnected, and have not granted a lease since.
+    /// The peers that have connected, and have not granted a lease since.
     awaited: BTreeSet<Peer>,
     /// The highest Raft index in the grants that were awaited.
     needed_index: u64,
@@ -32,16 +32,16 @@ impl Hold {
         self.awaited.iter()
     }
 
-    /// Begins to await the members that reconnect. An active hold keeps its deadline, so that it fails no operation.
+    /// Begins to await the peers that connect. An active hold keeps its deadline, so that links cannot prolong it.
     pub(crate) fn begin(&mut self, deadline: Duration, applied_index: u64, now: Duration) {
         if !self.is_active(applied_index, now) {
             *self = Self { deadline, ..Self::default() };
         }
     }
 
-    pub(crate) fn handle_reconnect(&mut self, member: &Peer, now: Duration) {
+    pub(crate) fn handle_link_up(&mut self, peer: &Peer, now: Duration) {
         if now < self.deadline {
-            self.awaited.insert(member.clone());
+            self.awaited.insert(peer.clone());
         }
     }
 
@@ -51,7 +51,7 @@ impl Hold {
         }
     }
 
-    /// Stops awaiting the members that can no longer answer.
+    /// Stops awaiting the peers that can no longer answer.
     pub(crate) fn retain(&mut self, may_answer: impl FnMut(&Peer) -> bool) {
         self.awaited.retain(may_answer);
     }

@@ -92,10 +92,9 @@ impl Leases {
         self.next_renewal
     }
 
-    /// Makes the next requests due now, because a link came up or a change of a partition's owners was proposed or
-    /// decided.
-    pub(crate) fn renew_now(&mut self, now: Duration) {
-        self.next_renewal = Some(now);
+    /// Makes the next requests due at `time`, in place of the regular renewal.
+    pub(crate) fn renew_at(&mut self, time: Duration) {
+        self.next_renewal = Some(time);
     }
 
     /// Removes expired leases.

@@ -304,11 +304,6 @@ impl Consensus {
         self.active().into_iter().flat_map(Group::voters).cloned().collect()
     }
 
-    /// Returns true if `peer` is a voter or a learner.
-    pub(crate) fn has_member(&self, peer: &Peer) -> bool {
-        self.active().is_some_and(|group| group.state().members.values().any(|member| member.peer == *peer))
-    }
-
     /// Returns true if a proposal of this node, even a withdrawn one, may yet make it a primary in place of `primary`.
     pub(crate) fn may_depose(&self, primary: &Peer) -> bool {
         let deposes = |change: &Change| {

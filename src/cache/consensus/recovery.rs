@@ -86,11 +86,11 @@ impl Consensus {
     /// Returns true between leaving one group and learning the state of its successor. The node grants no read lease
     /// then, because its applied index says nothing about its earlier takeovers.
     pub(crate) fn is_between_groups(&self) -> bool {
+        let Some(own) = &self.group else { return false };
         if self.is_established() {
             return false;
         }
-        let own = self.group.as_ref().map(|group| &group.id);
-        let has_left_established = self.recovery.established.as_ref().is_some_and(|known| Some(known) != own);
+        let has_left_established = self.recovery.established.as_ref().is_some_and(|known| *known != own.id);
         self.recovery.replaced || has_left_established
     }
 

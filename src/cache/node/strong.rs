@@ -298,7 +298,7 @@ impl Strong {
         if peers.has_begun_drain() && self.draining_since.is_none() {
             self.draining_since = Some(now);
             // Strictly later, to tell this request from one that preceded the announcement.
-            self.leases.renew_now(now + Duration::from_millis(1));
+            self.leases.renew_at(now + Duration::from_millis(1));
         }
         self.consensus.inherit(inheritance(shard.replicas, shard.settings.shard));
         self.touched = true;
@@ -324,7 +324,7 @@ impl Strong {
     /// Handles a new link, whose handshake has yet to complete. Begins a [`Hold`] if this node has been cut off from a
     /// majority of the voters.
     pub(super) fn handle_link_up(&mut self, peer: &Peer, now: Duration, shard: &Surroundings<'_>) {
-        if !self.consensus.has_member(peer) {
+        if !self.consensus.is_established() {
             return;
         }
         let voters = self.voters();
@@ -334,13 +334,13 @@ impl Strong {
             let deadline = hold_deadline(&shard.settings.config, now);
             self.hold.begin(deadline, self.consensus.heard(), now);
         }
-        self.hold.handle_reconnect(peer, now);
+        self.hold.handle_link_up(peer, now);
     }
 
     pub(super) fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {
         self.touched = true;
         self.consensus.handle_peer_up(peer, now);
-        self.leases.renew_now(now);
+        self.leases.renew_at(now);
     }
 
     pub(super) fn handle_peer_down(&mut self, peer: &Peer, now: Duration) {
@@ -425,7 +425,7 @@ impl Strong {
 impl Strong {
     /// Requests a lease from every other owner of the partitions that this node leads or has a proposal for.
     /// A draining node asks all participants, whose grants confirm the drain and report their progress. A [`Hold`]
-    /// adds the members that it awaits.
+    /// adds the peers that it awaits.
     fn ask_for_leases(&mut self, now: Duration, shard: &mut Surroundings<'_>) {
         let me = &shard.settings.me;
         let led =
@@ -442,8 +442,8 @@ impl Strong {
         self.leases.schedule_renewal(now);
         if self.is_holding(now) {
             asked.extend(self.hold.awaited().cloned());
-            // A member ignores requests until this node is in its view, and operations wait for the answer.
-            self.leases.renew_now(now + TICK);
+            // A peer ignores requests until this node is in its view, and operations wait for the answer.
+            self.leases.renew_at(now + TICK);
         }
         for owner in asked {
             shard.send_strong(owner, StrongMessage::Ask { asked: micros(now) });
@@ -452,7 +452,7 @@ impl Strong {
 
     /// Makes the next timeout request leases, because the set of grantors may have changed.
     pub(super) fn renew_leases(&mut self, now: Duration) {
-        self.leases.renew_now(now);
+        self.leases.renew_at(now);
     }
 
     /// Submits a change of a partition's config to the group, and requests leases at once from the owners that it
@@ -460,7 +460,7 @@ impl Strong {
     pub(super) fn propose(&mut self, change: Change, now: Duration) {
         self.touched = true;
         self.consensus.propose(change, now);
-        self.leases.renew_now(now);
+        self.leases.renew_at(now);
     }
 
     /// Stops resubmitting a change that its replica no longer wants.
@@ -472,7 +472,7 @@ impl Strong {
     /// Executes one effect of the consensus group, as far as it does not concern a replica.
     pub(super) fn step(&mut self, now: Duration, shard: &mut Surroundings<'_>) -> Step {
         if self.consensus.take_replaced() {
-            self.leases.renew_now(now);
+            self.leases.renew_at(now);
             return Step::GroupReplaced;
         }
         match self.consensus.poll_effect() {

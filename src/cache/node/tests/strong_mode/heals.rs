@@ -25,6 +25,28 @@ fn assert_served_after_restart(net: &mut Net, caller: &str) {
     assert_eq!(value(net.answer(read).unwrap().unwrap()), None);
 }
 
+/// Adds a new node to the latest view.
+fn add(net: &mut Net, name: &str) {
+    net.open(name, &strong(1));
+    let mut view = net.view.clone();
+    view.push(peer(name));
+    net.connect(&view);
+    net.set_view(view);
+}
+
+/// Replaces each node of the latest view with one of another name.
+fn roll_out(net: &mut Net) {
+    for old in net.view.clone() {
+        let old = old.node.as_str();
+        add(net, &format!("new-{old}"));
+        net.run_for(SECOND * 2);
+        net.with(old, |node, now| node.drain(now));
+        net.run_for(SECOND * 5);
+        assert!(net.node(old).is_drained());
+        net.kill(old);
+    }
+}
+
 fn grants() -> Filter<Message> {
     Some(Box::new(|_, _, message| format!("{message:?}").contains("Grant {")))
 }
@@ -46,6 +68,23 @@ fn a_returning_primary_learns_of_a_restart_before_it_serves() {
         net.run_for(SECOND * 2);
         net.lose = raft("Append");
         net.see(&NAMES);
+        assert_served_after_restart(&mut net, &primary);
+    });
+}
+
+// Catches: a hold only for the members that the returning node knows.
+#[test]
+fn a_returning_primary_learns_of_a_restart_after_a_rollout() {
+    each_seed(|seed| {
+        let (mut net, primary) = cluster(seed);
+        let learner = cut_off_owners(&mut net);
+        net.with(learner, |node, now| node.accept_loss(PartitionId::new(0), now)).unwrap();
+        net.run_for(SECOND * 2);
+        roll_out(&mut net);
+        net.lose = raft("Append");
+        let all = net.peers();
+        net.connect(&all);
+        net.set_view(all);
         assert_served_after_restart(&mut net, &primary);
     });
 }
@@ -95,4 +134,23 @@ fn a_returning_node_delays_no_other_primary() {
     net.lose = grants();
     net.link(absent, &primary);
     assert!(time_put(&mut net, &primary) <= SECOND / 10);
+}
+
+// Catches: a hold until its deadline for a new node, which has no group and thus no decisions.
+#[test]
+fn a_new_node_barely_delays_a_primary_without_voters() {
+    for has_cache in [true, false] {
+        let (mut net, primary) = cluster(1);
+        let owners = net.node("a").status(PartitionId::new(0)).owners;
+        cut_off_owners(&mut net);
+        net.set_view(owners);
+        if has_cache {
+            add(&mut net, "new");
+        } else {
+            net.bare("new");
+            net.link("new", &primary);
+        }
+        let time = time_put(&mut net, &primary);
+        assert!(time < SECOND / 2, "{time:?}, has_cache: {has_cache}");
+    }
 }
