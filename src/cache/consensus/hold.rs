@@ -6,6 +6,7 @@
 //! proposal to replace that primary may be decided, and the grant names the decisions that the node must apply first.
 //!
 //! The hold has a deadline, because a partition with all its owners must keep serving if the group stays out of reach.
+//! A peer that knows of a restart has sent its [notice](super::restarts) by then.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -48,7 +48,7 @@
 //! need not agree, and their rates may differ by a tenth. A grant carries the grantor's applied Raft index
 //! and is usable only once the primary has applied that index, so it cannot hide an earlier takeover. A node
 //! grants no lease to a primary that it has proposed to replace. Only an operator's `accept_loss` overrides a
-//! lease. A primary that it has overridden serves until it reconnects (see `hold`).
+//! lease. A primary that it has overridden serves until it reconnects (see `hold` and `restarts`).
 //!
 //! # The Raft library
 //! Raft is provided by TiKV's `raft-rs` (crate `raft`). It does no I/O and reads no clock, so the simulator
@@ -110,6 +110,7 @@ mod log;
 mod message;
 mod recovery;
 mod replication;
+mod restarts;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -124,6 +125,7 @@ pub use message::{ConsensusMessage, GroupId, RaftMessage};
 use recovery::Recovery;
 pub use replication::CopyMessage;
 pub(crate) use replication::{SearchMessage, StrongContext, StrongReplica};
+pub(crate) use restarts::RestartNotices;
 pub use state::{Change, Decided, Member, Role};
 use withdrawals::Withdrawals;
 

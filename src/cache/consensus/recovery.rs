@@ -94,6 +94,11 @@ impl Consensus {
         self.recovery.replaced || has_left_established
     }
 
+    /// Returns this node's established group, unless the replicas may still hold configs of an earlier one.
+    pub(crate) fn group_of_configs(&self) -> Option<&GroupId> {
+        self.established().filter(|_| !self.recovery.replaced).map(|group| &group.id)
+    }
+
     /// Returns the peers that this node's established group lacks the voters to admit, each with that group.
     pub(crate) fn unadmitted_peers(&self) -> Vec<(&Peer, &GroupId)> {
         let Some(group) = self.established() else { return Vec::new() };

@@ -274,6 +274,15 @@ impl Replica {
         }
     }
 
+    #[cfg(feature = "consensus")]
+    pub(super) fn handle_restart(&mut self, config: Decided, context: InputContext<'_>) {
+        if let Replica::Strong(replica) = self
+            && let Some(ctx) = context.strong()
+        {
+            replica.handle_restart(config, ctx);
+        }
+    }
+
     pub(super) fn handle_timeout(&mut self, context: InputContext<'_>) {
         input!(self, context, replica, ctx => replica.handle_timeout(ctx));
     }

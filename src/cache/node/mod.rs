@@ -585,6 +585,14 @@ impl CacheNode {
                     });
                 }
             }
+            strong::LossMessage::Restarted(group, partition, config) => {
+                if strong.handle_restart(&group, partition, &config, now)
+                    && let Some(index) = self.shared.replicas.index_of(partition)
+                {
+                    self.shared
+                        .with_replica(index, now, |replica, context| replica.handle_restart(config, context));
+                }
+            }
             strong::LossMessage::Search(partition, message) => {
                 if let Some(index) = self.shared.replicas.index_of(partition) {
                     self.shared.with_replica(index, now, |replica, context| {

@@ -20,7 +20,7 @@ use super::settings::Settings;
 use super::tagged::Message;
 use crate::cache::consensus::{
     Change, Consensus, ConsensusEffect, ConsensusMessage, CopyMessage, Decided, Defunct, GroupId, Hold,
-    Leases, Member, SearchMessage, TICK,
+    Leases, Member, RestartNotices, SearchMessage, TICK,
 };
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::partition::PartitionId;
@@ -69,6 +69,8 @@ pub(crate) enum LossMessage {
     Search(PartitionId, SearchMessage),
     /// The sender's group is established, but lacks the voters to admit the receiver.
     StalledGroup(GroupId),
+    /// The newest config that the sender knows of a partition that has restarted in this group.
+    Restarted(GroupId, PartitionId, Decided),
 }
 
 /// The consensus and lease state of a shard.
@@ -77,6 +79,7 @@ pub(super) struct Strong {
     consensus: Consensus,
     leases: Leases,
     hold: Hold,
+    restarts: RestartNotices,
     /// Set by any input that may have changed `health`.
     touched: bool,
     /// The health as last reported.
@@ -118,7 +121,7 @@ impl Surroundings<'_> {
         }
     }
 
-    /// Like `send_strong`, but also drops the message unless `to` is known to read it. All senders retry.
+    /// Like `send_strong`, but also drops the message unless `to` is known to read it.
     pub(super) fn send_loss(&mut self, to: Peer, message: LossMessage) {
         let peers = self.membership.peers();
         if let Some(session) = peers.session_up(&to)
@@ -152,10 +155,14 @@ pub(super) enum Step {
     Decided(PartitionId),
 }
 
-/// Returns the newest config that each replica knows. A replica can learn it from its primary before the log.
-fn inheritance(replicas: &[Replica], shard: Shard) -> impl Iterator<Item = (PartitionId, Decided)> {
+/// Returns the newest config that each replica knows. A replica can learn it from a peer before the log.
+fn known_configs(replicas: &[Replica], shard: Shard) -> impl Iterator<Item = (PartitionId, &Decided)> {
     let configs = shard.partitions(u32::MAX).zip(replicas);
-    configs.filter_map(|(partition, replica)| Some((partition, replica.decided()?.clone())))
+    configs.filter_map(|(partition, replica)| Some((partition, replica.decided()?)))
+}
+
+fn inheritance(replicas: &[Replica], shard: Shard) -> impl Iterator<Item = (PartitionId, Decided)> {
+    known_configs(replicas, shard).map(|(partition, config)| (partition, config.clone()))
 }
 
 fn micros(time: Duration) -> u64 {
@@ -175,6 +182,7 @@ impl Strong {
             consensus: Consensus::new(me, expected, settings.config.replicas, seed, now),
             leases: Leases::default(),
             hold: Hold::default(),
+            restarts: RestartNotices::default(),
             touched: false,
             health: Health::default(),
             draining_since: None,
@@ -321,6 +329,21 @@ impl Strong {
         self.consensus.handle_stalled_group(group)
     }
 
+    /// Returns `true` if a peer's notice of a restart is new and of this node's group. The next timeout passes it on.
+    pub(super) fn handle_restart(
+        &mut self,
+        group: &GroupId,
+        partition: PartitionId,
+        config: &Decided,
+        now: Duration,
+    ) -> bool {
+        if self.consensus.group_of_configs() != Some(group) || self.restarts.is_announced(partition, config) {
+            return false;
+        }
+        self.leases.renew_at(now);
+        true
+    }
+
     /// Handles a new link, whose handshake has yet to complete. Begins a [`Hold`] if this node has been cut off from a
     /// majority of the voters.
     pub(super) fn handle_link_up(&mut self, peer: &Peer, now: Duration, shard: &Surroundings<'_>) {
@@ -346,6 +369,7 @@ impl Strong {
     pub(super) fn handle_peer_down(&mut self, peer: &Peer, now: Duration) {
         self.touched = true;
         self.consensus.handle_peer_down(peer, now);
+        self.restarts.handle_peer_down(peer);
     }
 
     /// Passes a peer's message to the group. Before a `Joined`, which may complete a new group, hands it the configs
@@ -413,6 +437,7 @@ impl Strong {
             self.consensus.handle_timeout(now);
         }
         if self.leases.next_renewal().is_some_and(|at| at <= now) {
+            self.announce_restarts(shard);
             self.ask_for_leases(now, shard);
             for (peer, group) in self.consensus.unadmitted_peers() {
                 shard.send_loss(peer.clone(), LossMessage::StalledGroup(group.clone()));
@@ -450,6 +475,16 @@ impl Strong {
         }
     }
 
+    fn announce_restarts(&mut self, shard: &mut Surroundings<'_>) {
+        let Some(group) = self.consensus.group_of_configs() else { return };
+        let peers = shard.membership.peers();
+        let readers = peers.up().filter(|peer| peers.has(peer, Capability::ClusterAges) == Some(true));
+        let configs = known_configs(shard.replicas, shard.settings.shard);
+        for (peer, partition, config) in self.restarts.take_due(configs, readers) {
+            shard.send_loss(peer, LossMessage::Restarted(group.clone(), partition, config));
+        }
+    }
+
     /// Makes the next timeout request leases, because the set of grantors may have changed.
     pub(super) fn renew_leases(&mut self, now: Duration) {
         self.leases.renew_at(now);
@@ -472,6 +507,7 @@ impl Strong {
     /// Executes one effect of the consensus group, as far as it does not concern a replica.
     pub(super) fn step(&mut self, now: Duration, shard: &mut Surroundings<'_>) -> Step {
         if self.consensus.take_replaced() {
+            self.restarts = RestartNotices::default();
             self.leases.renew_at(now);
             return Step::GroupReplaced;
         }
@@ -573,11 +609,16 @@ mod tests {
         let peer = Peer::new(NodeId::new("a").unwrap(), Incarnation::new(2).unwrap());
         let ask = json!({ "Ask": { "counter": 5, "restart": true } });
         let answer = json!({ "Answer": { "counter": 5, "end": { "counter": 4, "seq": 6 } } });
+        let config = Decided { epoch: Epoch::new(6, peer.clone()), owners: vec![peer.clone()], born: 5 };
         let group = json!({ "attempt": 3, "founder": Member { peer, opening: 4 } });
         for (sample, golden) in [
             (json!({ "Search": [3, ask] }), &[89, 7, 0, 3, 0, 5, 1][..]),
             (json!({ "Search": [3, answer] }), &[89, 7, 0, 3, 1, 5, 1, 4, 6]),
             (json!({ "StalledGroup": group }), &[89, 7, 1, 3, 1, b'a', 2, 4]),
+            (
+                json!({ "Restarted": [group, 8, config] }),
+                &[89, 7, 2, 3, 1, b'a', 2, 4, 8, 6, 1, b'a', 2, 1, 1, b'a', 2, 5],
+            ),
         ] {
             let message = Message::Loss(Box::new((7, serde_json::from_value(sample).unwrap())));
             let mut bytes = Vec::new();

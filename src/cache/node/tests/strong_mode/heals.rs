@@ -25,6 +25,28 @@ fn assert_served_after_restart(net: &mut Net, caller: &str) {
     assert_eq!(value(net.answer(read).unwrap().unwrap()), None);
 }
 
+/// Reads and writes during a partial heal, completes the heal, and checks that the former owners have served neither.
+fn assert_loses_no_write(net: &mut Net, caller: &str) {
+    let read = net.begin(caller, PartitionId::new(0), get_of("old"), |_| {});
+    let write = net.put(caller, "new", 8);
+    net.see(&NAMES);
+    net.run_for(SECOND * 5);
+    assert_eq!(net.get(caller, "new"), write.ok().map(|_| 8));
+    assert_eq!(net.answer(read).unwrap().ok().and_then(value), None);
+}
+
+/// Restarts the partition while its owners are cut off. Returns a learner on the majority's side.
+fn restart_without_owners(net: &mut Net) -> &'static str {
+    let learner = cut_off_owners(net);
+    net.with(learner, |node, now| node.accept_loss(PartitionId::new(0), now)).unwrap();
+    net.run_for(SECOND * 2);
+    learner
+}
+
+fn is_notice(message: &Message) -> bool {
+    format!("{message:?}").contains("Restarted(")
+}
+
 /// Adds a new node to the latest view.
 fn add(net: &mut Net, name: &str) {
     net.open(name, &strong(1));
@@ -63,9 +85,7 @@ fn time_put(net: &mut Net, caller: &str) -> Duration {
 fn a_returning_primary_learns_of_a_restart_before_it_serves() {
     each_seed(|seed| {
         let (mut net, primary) = cluster(seed);
-        let learner = cut_off_owners(&mut net);
-        net.with(learner, |node, now| node.accept_loss(PartitionId::new(0), now)).unwrap();
-        net.run_for(SECOND * 2);
+        restart_without_owners(&mut net);
         net.lose = raft("Append");
         net.see(&NAMES);
         assert_served_after_restart(&mut net, &primary);
@@ -77,9 +97,7 @@ fn a_returning_primary_learns_of_a_restart_before_it_serves() {
 fn a_returning_primary_learns_of_a_restart_after_a_rollout() {
     each_seed(|seed| {
         let (mut net, primary) = cluster(seed);
-        let learner = cut_off_owners(&mut net);
-        net.with(learner, |node, now| node.accept_loss(PartitionId::new(0), now)).unwrap();
-        net.run_for(SECOND * 2);
+        restart_without_owners(&mut net);
         roll_out(&mut net);
         net.lose = raft("Append");
         let all = net.peers();
@@ -87,6 +105,56 @@ fn a_returning_primary_learns_of_a_restart_after_a_rollout() {
         net.set_view(all);
         assert_served_after_restart(&mut net, &primary);
     });
+}
+
+// Catches: a former primary that learns of a restart only from the leader, or only within a view; a notice that is not
+// repeated on a new link.
+#[test]
+fn one_link_fences_a_former_primary() {
+    each_seed(|seed| {
+        let (mut net, primary) = cluster(seed);
+        let learner = restart_without_owners(&mut net);
+        net.lose = Some(Box::new(|_, _, message| is_notice(message)));
+        net.link(learner, &primary);
+        net.run_for(SECOND);
+        net.cut(learner, &primary);
+        net.lose = None;
+        net.link(learner, &primary);
+        assert_loses_no_write(&mut net, &primary);
+    });
+}
+
+// Catches: a notice that is not passed on, or is repeated without end.
+#[test]
+fn a_backup_passes_a_restart_on_to_its_primary() {
+    each_seed(|seed| {
+        let (mut net, primary) = cluster(seed);
+        let backup = net.node("a").status(PartitionId::new(0)).owners[1].clone();
+        let learner = restart_without_owners(&mut net);
+        net.link(learner, backup.node.as_str());
+        net.run_for(SECOND / 10);
+        assert_loses_no_write(&mut net, &primary);
+        net.sent.clear();
+        net.run_for(SECOND);
+        assert!(!net.sent.iter().any(|(_, _, message)| is_notice(message)));
+    });
+}
+
+// Catches: a restart in another cluster that discards this one's data.
+#[test]
+fn a_notice_from_another_group_is_ignored() {
+    let (mut net, _) = cluster(1);
+    let learner = restart_without_owners(&mut net);
+    let others = ["p", "q", "r", "s", "t", "u", "v"];
+    others.iter().for_each(|name| net.open(name, &strong(1)));
+    net.see(&others);
+    net.run_for(SECOND * 5);
+    net.put("p", "own", 1).unwrap();
+    net.sent.clear();
+    net.link(learner, "p");
+    net.run_for(SECOND);
+    assert!(net.sent.iter().any(|(_, _, message)| is_notice(message)));
+    assert_eq!(net.get("p", "own"), Some(1));
 }
 
 // Catches: a lease from a node whose withdrawn restart is still decided; serving forwarded operations during the hold.
