@@ -376,6 +376,10 @@ impl CacheNode {
         self.reconsider_release(peer, now);
         self.shared.outbox.ask_for_clock(peer, self.shared.membership.peers(), now);
         self.share_departures(&Audience::only(peer), now);
+        #[cfg(feature = "consensus")]
+        if let Some((strong, mut shard)) = self.shared.strong_mut() {
+            strong.announce_restarts(&mut shard);
+        }
         self.shared.membership.refresh_soon(now);
         self.retry_calls_and_notify();
         self.run_to_quiescence(now);

@@ -475,7 +475,8 @@ impl Strong {
         }
     }
 
-    fn announce_restarts(&mut self, shard: &mut Surroundings<'_>) {
+    /// Sends the notices of restarts that are due to the peers that can read them.
+    pub(super) fn announce_restarts(&mut self, shard: &mut Surroundings<'_>) {
         let Some(group) = self.consensus.group_of_configs() else { return };
         let peers = shard.membership.peers();
         let readers = peers.up().filter(|peer| peers.has(peer, Capability::ClusterAges) == Some(true));

@@ -47,6 +47,10 @@ fn is_notice(message: &Message) -> bool {
     format!("{message:?}").contains("Restarted(")
 }
 
+fn has_sent_notice(net: &Net) -> bool {
+    net.sent.iter().any(|(_, _, message)| is_notice(message))
+}
+
 /// Adds a new node to the latest view.
 fn add(net: &mut Net, name: &str) {
     net.open(name, &strong(1));
@@ -136,8 +140,22 @@ fn a_backup_passes_a_restart_on_to_its_primary() {
         assert_loses_no_write(&mut net, &primary);
         net.sent.clear();
         net.run_for(SECOND);
-        assert!(!net.sent.iter().any(|(_, _, message)| is_notice(message)));
+        assert!(!has_sent_notice(&net));
     });
+}
+
+// Catches: a notice that waits for the next renewal of the leases.
+#[test]
+fn a_notice_follows_late_capabilities_at_once() {
+    let (mut net, primary) = cluster(1);
+    let learner = restart_without_owners(&mut net);
+    net.delay_capabilities = true;
+    net.sent.clear();
+    net.link(learner, &primary);
+    net.run_for(SECOND / 10);
+    assert!(!has_sent_notice(&net));
+    net.tell_capabilities(&peer(learner), &peer(&primary));
+    assert!(has_sent_notice(&net));
 }
 
 // Catches: a restart in another cluster that discards this one's data.
@@ -153,7 +171,7 @@ fn a_notice_from_another_group_is_ignored() {
     net.sent.clear();
     net.link(learner, "p");
     net.run_for(SECOND);
-    assert!(net.sent.iter().any(|(_, _, message)| is_notice(message)));
+    assert!(has_sent_notice(&net));
     assert_eq!(net.get("p", "own"), Some(1));
 }
 
