@@ -22,7 +22,7 @@
 //! * A notice precedes every other consensus message to a peer, and a founder starts a new attempt when it learns
 //!   of a higher one. All founders thus join under one index, beyond which none has applied an entry.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,8 @@ use crate::types::{NodeId, Peer};
 const LEADERLESS_TICKS: usize = 50;
 /// The interval at which a defunct member repeats its notice. A peer forgets a notice while it hears from a leader.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of earlier groups whose notices a node keeps.
+const MAX_EARLIER: usize = 16;
 
 /// The notice that a group is defunct for every member that has applied no more than `index`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +62,10 @@ pub(super) struct Evidence {
     /// The notice with the highest index. It outlasts its group, for the members that were cut off during the
     /// replacement.
     notice: Option<Defunct>,
-    /// The peers that have been sent the notice on their current link.
+    /// The index of the last notice for each earlier group, for the members that were cut off during several
+    /// replacements.
+    earlier: BTreeMap<GroupId, u64>,
+    /// The peers that have been sent the notices on their current link.
     notified: BTreeSet<Peer>,
     repeat_at: Duration,
     /// The consecutive ticks without a leader, during which a successor could have been founded.
@@ -88,6 +93,18 @@ impl Evidence {
         if let Some(notice) = self.notice.as_mut().filter(|notice| notice.group != *group) {
             notice.members.clear();
         }
+    }
+
+    /// Makes `notice` the current one, and due for every peer.
+    fn set_notice(&mut self, notice: Defunct) {
+        self.earlier.extend(self.notice.take().map(|known| (known.group, known.index)));
+        // A node without a group keeps the notice of the highest group as its current one.
+        self.earlier.retain(|group, _| *group < notice.group);
+        if self.earlier.len() > MAX_EARLIER {
+            self.earlier.pop_first();
+        }
+        self.notice = Some(notice);
+        self.notified.clear();
     }
 
     /// Returns true if every member is known to understand [`Defunct`] notices.
@@ -266,8 +283,7 @@ impl Consensus {
             return;
         }
         self.last_attempt = self.last_attempt.max(notice.group.attempt);
-        self.evidence.notice = Some(notice);
-        self.evidence.notified.clear();
+        self.evidence.set_notice(notice);
         if let Some(group) = self.group.as_mut().filter(|group| self.evidence.covers(group)) {
             group.step_down();
         }
@@ -316,13 +332,18 @@ impl Consensus {
 impl Consensus {
     /// Returns true if `peer` must be sent a notice before any other consensus message.
     pub(crate) fn owes_notice(&self, peer: &Peer) -> bool {
-        self.evidence.notice.is_some() && !self.evidence.notified.contains(peer)
+        let Evidence { notice, earlier, notified, .. } = &self.evidence;
+        (notice.is_some() || !earlier.is_empty()) && !notified.contains(peer)
     }
 
-    /// Returns the notice that `peer` is owed, and counts it as sent.
-    pub(crate) fn take_notice(&mut self, peer: &Peer) -> Option<Defunct> {
-        let notice = self.evidence.notice.as_ref()?;
-        let is_first_time = self.evidence.notified.insert(peer.clone());
-        if is_first_time { Some(notice.clone()) } else { None }
+    /// Returns the notices that `peer` is owed, from the earliest group on, and counts them as sent.
+    pub(crate) fn take_notices(&mut self, peer: &Peer) -> Vec<Defunct> {
+        if !self.owes_notice(peer) {
+            return Vec::new();
+        }
+        self.evidence.notified.insert(peer.clone());
+        let earlier = self.evidence.earlier.clone().into_iter();
+        let notices = earlier.map(|(group, index)| Defunct { group, index, members: Vec::new() });
+        notices.chain(self.evidence.notice.clone()).collect()
     }
 }

@@ -99,6 +99,13 @@ impl Consensus {
         self.established().filter(|_| !self.recovery.replaced).map(|group| &group.id)
     }
 
+    /// Returns true if `group`, which has decided `config`, may overrule the `known` config of the same partition. That
+    /// takes this node's own group, or a later generation while this node has no viable group and would thus join it.
+    pub(crate) fn defers_to(&self, group: &GroupId, config: &Decided, known: &Decided) -> bool {
+        let is_successor = !self.is_viable() && config.generation() > known.generation();
+        is_successor || self.group_of_configs() == Some(group)
+    }
+
     /// Returns the peers that this node's established group lacks the voters to admit, each with that group.
     pub(crate) fn unadmitted_peers(&self) -> Vec<(&Peer, &GroupId)> {
         let Some(group) = self.established() else { return Vec::new() };

@@ -2,7 +2,10 @@
 //!
 //! A restart is the only change of a config in which no former owner takes part, so nothing else fences those owners.
 //! The log reaches them only from the leader, and only once they are in its view, which one silent node can delay.
-//! Every node therefore passes on the restarts that it knows, and any chain of links is enough.
+//! Every member therefore passes on the restarts that it knows, to each peer with the capability `cluster-ages`.
+//!
+//! A member of a viable group ignores the restarts of any other group, which may belong to another cluster. So the
+//! notices of [`defunct`](super::defunct) groups go first.
 
 use std::collections::{BTreeMap, BTreeSet};
 

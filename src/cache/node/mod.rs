@@ -580,7 +580,7 @@ impl CacheNode {
 
     #[cfg(feature = "consensus")]
     fn handle_loss(&mut self, from: &Peer, message: strong::LossMessage, now: Duration) {
-        let Some((strong, _)) = self.shared.strong_mut() else { return };
+        let Some((strong, shard)) = self.shared.strong_mut() else { return };
         match message {
             strong::LossMessage::StalledGroup(group) => {
                 if strong.handle_stalled_group(&group) {
@@ -590,7 +590,7 @@ impl CacheNode {
                 }
             }
             strong::LossMessage::Restarted(group, partition, config) => {
-                if strong.handle_restart(&group, partition, &config, now)
+                if strong.handle_restart(&group, partition, &config, now, &shard)
                     && let Some(index) = self.shared.replicas.index_of(partition)
                 {
                     self.shared

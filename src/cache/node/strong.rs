@@ -329,15 +329,18 @@ impl Strong {
         self.consensus.handle_stalled_group(group)
     }
 
-    /// Returns `true` if a peer's notice of a restart is new and of this node's group. The next timeout passes it on.
+    /// Returns `true` if a peer's notice of a restart is new and binds this node. The next timeout passes it on.
     pub(super) fn handle_restart(
         &mut self,
         group: &GroupId,
         partition: PartitionId,
         config: &Decided,
         now: Duration,
+        shard: &Surroundings<'_>,
     ) -> bool {
-        if self.consensus.group_of_configs() != Some(group) || self.restarts.is_announced(partition, config) {
+        let replica = shard.replicas.get(shard.settings.shard.index_of(partition));
+        let Some(known) = replica.and_then(Replica::decided) else { return false };
+        if !self.consensus.defers_to(group, config, known) || self.restarts.is_announced(partition, config) {
             return false;
         }
         self.leases.renew_at(now);
@@ -477,11 +480,12 @@ impl Strong {
 
     /// Sends the notices of restarts that are due to the peers that can read them.
     pub(super) fn announce_restarts(&mut self, shard: &mut Surroundings<'_>) {
-        let Some(group) = self.consensus.group_of_configs() else { return };
+        let Some(group) = self.consensus.group_of_configs().cloned() else { return };
         let peers = shard.membership.peers();
         let readers = peers.up().filter(|peer| peers.has(peer, Capability::ClusterAges) == Some(true));
         let configs = known_configs(shard.replicas, shard.settings.shard);
         for (peer, partition, config) in self.restarts.take_due(configs, readers) {
+            self.send_notices(&peer, shard);
             shard.send_loss(peer, LossMessage::Restarted(group.clone(), partition, config));
         }
     }
@@ -537,7 +541,7 @@ impl Strong {
         let peers = shard.membership.peers();
         let owed: Vec<&Peer> = peers.up().filter(|peer| self.consensus.owes_notice(peer)).collect();
         for peer in owed {
-            self.send_notice(peer, shard);
+            self.send_notices(peer, shard);
         }
     }
 
@@ -550,7 +554,7 @@ impl Strong {
         if is_owed && peers.has(&to, Capability::CacheSplits).is_none() {
             return;
         }
-        self.send_notice(&to, shard);
+        self.send_notices(&to, shard);
         if let ConsensusMessage::Joined { .. } = message {
             // Until the founder's capabilities are known, this node cannot send the configs that the
             // founder needs. The founder repeats its request.
@@ -563,11 +567,14 @@ impl Strong {
         shard.send_strong(to, StrongMessage::Consensus(message));
     }
 
-    /// Sends the notice of a defunct group, if `to` is owed one and can read it.
-    fn send_notice(&mut self, to: &Peer, shard: &mut Surroundings<'_>) {
+    /// Sends the notices of defunct groups, if `to` is owed them and can read them.
+    fn send_notices(&mut self, to: &Peer, shard: &mut Surroundings<'_>) {
         let peers = shard.membership.peers();
         let can_read = peers.has(to, Capability::CacheSplits) == Some(true) && peers.is_up(to);
-        if can_read && let Some(notice) = self.consensus.take_notice(to) {
+        if !can_read {
+            return;
+        }
+        for notice in self.consensus.take_notices(to) {
             shard.send(to.clone(), Message::Defunct(Box::new(notice)));
         }
     }

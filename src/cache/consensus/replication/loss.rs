@@ -71,13 +71,9 @@ impl StrongReplica {
     /// Adopts a peer's config if the partition has restarted without this node.
     pub(crate) fn handle_restart(&mut self, config: Decided, ctx: StrongContext<'_>) {
         let is_later_start = self.config.as_ref().is_some_and(|known| known.born < config.born);
-        if !is_later_start || !config.is_sound() || config.has(ctx.base.me) {
-            return;
+        if is_later_start && config.is_sound() && !config.has(ctx.base.me) {
+            self.apply_decision(config, ctx);
         }
-        let before = self.counter();
-        self.adopt(config, ctx);
-        self.follow_confirmed_stream(before, ctx);
-        self.reconcile(ctx);
     }
 
     fn send_search(&mut self, to: &Peer, message: SearchMessage) {

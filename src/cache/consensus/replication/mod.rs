@@ -270,12 +270,16 @@ impl StrongReplica {
 
     /// Handles a decision of the group about this partition.
     pub(crate) fn handle_decided(&mut self, ctx: StrongContext<'_>) {
-        if let Some(config) = ctx.consensus.config(self.id) {
-            let config = config.clone();
-            let before = self.counter();
-            self.adopt(config, ctx);
-            self.follow_confirmed_stream(before, ctx);
+        match ctx.consensus.config(self.id) {
+            Some(config) => self.apply_decision(config.clone(), ctx),
+            None => self.reconcile(ctx),
         }
+    }
+
+    fn apply_decision(&mut self, config: Decided, ctx: StrongContext<'_>) {
+        let before = self.counter();
+        self.adopt(config, ctx);
+        self.follow_confirmed_stream(before, ctx);
         self.reconcile(ctx);
     }
 

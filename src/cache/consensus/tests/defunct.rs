@@ -86,6 +86,17 @@ fn a_higher_notice_starts_a_new_attempt() {
     assert_eq!(founder.group().unwrap().0, &second);
 }
 
+// Catches: notices without a bound, or in an order in which a new node would drop the earlier ones
+#[test]
+fn a_node_passes_on_the_notices_of_the_latest_groups() {
+    let mut machine = Consensus::new(member(0, 2), 3, 2, 1, SECOND);
+    let group = |attempt| GroupId { attempt, founder: member(0, 1) };
+    let notice = |attempt| Defunct { group: group(attempt), index: 7, members: Vec::new() };
+    (1..=20).for_each(|attempt| machine.handle_defunct(notice(attempt), SECOND));
+    assert_eq!(machine.take_notices(&peer(1, 1)), Vec::from_iter((4..=20).map(notice)));
+    assert_eq!(machine.take_notices(&peer(1, 1)), []);
+}
+
 // Catches: awaiting only the applied members, although the ended voters may have committed the next entry
 #[test]
 fn a_member_that_is_logged_but_not_applied_is_awaited() {

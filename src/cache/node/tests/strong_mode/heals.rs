@@ -29,7 +29,7 @@ fn assert_served_after_restart(net: &mut Net, caller: &str) {
 fn assert_loses_no_write(net: &mut Net, caller: &str) {
     let read = net.begin(caller, PartitionId::new(0), get_of("old"), |_| {});
     let write = net.put(caller, "new", 8);
-    net.see(&NAMES);
+    heal(net);
     net.run_for(SECOND * 5);
     assert_eq!(net.get(caller, "new"), write.ok().map(|_| 8));
     assert_eq!(net.answer(read).unwrap().ok().and_then(value), None);
@@ -73,6 +73,56 @@ fn roll_out(net: &mut Net) {
     }
 }
 
+/// Ends the voters of the latest view, and returns a survivor.
+fn end_voters(net: &mut Net) -> String {
+    let voters = net.nodes[&net.view[0]].shared.replicas.strong().unwrap().voters();
+    voters.iter().for_each(|voter| net.close(voter.node.as_str()));
+    net.run_for(SECOND);
+    voters.iter().for_each(|voter| net.kill(voter.node.as_str()));
+    net.view[0].node.to_string()
+}
+
+/// Ends the voters of the latest view, and adds the nodes that a successor needs. Returns a survivor.
+fn replace_group(net: &mut Net, round: usize) -> String {
+    let survivor = end_voters(net);
+    for number in net.view.len()..NAMES.len() {
+        add(net, &format!("new-{round}-{number}"));
+    }
+    net.run_for(SECOND * 5);
+    assert!(net.node(&survivor).shared.replicas.strong().unwrap().consensus().is_working());
+    survivor
+}
+
+/// Starts an unrelated cluster in which the key `own` has the value 1. Returns its primary.
+fn start_other_cluster(net: &mut Net) -> String {
+    let names = ["p", "q", "r", "s", "t", "u", "v"];
+    names.iter().for_each(|name| net.open(name, &strong(1)));
+    net.see(&names);
+    net.run_for(SECOND * 5);
+    net.put("p", "own", 1).unwrap();
+    net.node("p").status(PartitionId::new(0)).owners[0].node.to_string()
+}
+
+fn assert_ignores_notice(net: &mut Net, sender: &str, owner: &str) {
+    net.sent.clear();
+    net.link(sender, owner);
+    net.run_for(SECOND);
+    assert!(has_sent_notice(net));
+    assert_eq!(net.get(owner, "own"), Some(1));
+}
+
+fn heal(net: &mut Net) {
+    let all = net.peers();
+    net.connect(&all);
+    net.set_view(all);
+}
+
+/// Returns a filter for the messages that tell of a restart, so that only the hold protects the callers.
+fn decisions() -> Filter<Message> {
+    let is_append = raft("Append")?;
+    Some(Box::new(move |from, to, message| is_append(from, to, message) || is_notice(message)))
+}
+
 fn grants() -> Filter<Message> {
     Some(Box::new(|_, _, message| format!("{message:?}").contains("Grant {")))
 }
@@ -90,7 +140,7 @@ fn a_returning_primary_learns_of_a_restart_before_it_serves() {
     each_seed(|seed| {
         let (mut net, primary) = cluster(seed);
         restart_without_owners(&mut net);
-        net.lose = raft("Append");
+        net.lose = decisions();
         net.see(&NAMES);
         assert_served_after_restart(&mut net, &primary);
     });
@@ -103,10 +153,8 @@ fn a_returning_primary_learns_of_a_restart_after_a_rollout() {
         let (mut net, primary) = cluster(seed);
         restart_without_owners(&mut net);
         roll_out(&mut net);
-        net.lose = raft("Append");
-        let all = net.peers();
-        net.connect(&all);
-        net.set_view(all);
+        net.lose = decisions();
+        heal(&mut net);
         assert_served_after_restart(&mut net, &primary);
     });
 }
@@ -144,6 +192,59 @@ fn a_backup_passes_a_restart_on_to_its_primary() {
     });
 }
 
+// Catches: a successor's notice that is ignored, or overtakes that of the defunct group; forgetting earlier groups.
+#[test]
+fn one_link_to_a_successor_fences_a_former_primary() {
+    for (seed, replacements, has_late_capabilities) in [(1, 1, false), (2, 1, true), (3, 2, true)] {
+        let (mut net, primary) = cluster(seed);
+        restart_without_owners(&mut net);
+        let survivors = Vec::from_iter((0..replacements).map(|round| replace_group(&mut net, round)));
+        net.delay_capabilities = has_late_capabilities;
+        net.link(&survivors[replacements - 1], &primary);
+        net.run_for(SECOND / 10);
+        net.delay_capabilities = false;
+        net.learn_capabilities();
+        assert_loses_no_write(&mut net, &primary);
+    }
+}
+
+// Catches: a successor's notice that is not passed on within the defunct group, or is repeated without end.
+#[test]
+fn a_backup_passes_on_a_restart_by_a_successor() {
+    let (mut net, primary) = cluster(1);
+    let backup = net.node("a").status(PartitionId::new(0)).owners[1].clone();
+    cut_off_owners(&mut net);
+    let survivor = replace_group(&mut net, 0);
+    net.with(&survivor, |node, now| node.accept_loss(PartitionId::new(0), now)).unwrap();
+    net.run_for(SECOND * 2);
+    net.link(&survivor, backup.node.as_str());
+    net.run_for(SECOND / 4);
+    assert_loses_no_write(&mut net, &primary);
+    net.sent.clear();
+    net.run_for(SECOND * 3);
+    assert!(!has_sent_notice(&net));
+}
+
+// Catches: a member that waits forever for its crashed voters, because the others recall only the last defunct group.
+#[test]
+fn owners_that_have_missed_two_groups_rejoin_with_their_data() {
+    let (mut net, primary) = cluster(1);
+    cut_off_owners(&mut net);
+    for voter in net.node(&primary).shared.replicas.strong().unwrap().voters() {
+        if net.view.contains(&voter) {
+            add(&mut net, &format!("new-{}", voter.node));
+            net.kill(voter.node.as_str());
+            net.run_for(SECOND * 8);
+        }
+    }
+    replace_group(&mut net, 0);
+    let survivor = replace_group(&mut net, 1);
+    heal(&mut net);
+    net.run_for(SECOND * 5);
+    assert!(net.node(&primary).shared.replicas.strong().unwrap().consensus().is_working());
+    assert_eq!(net.get(&survivor, "old"), Some(7));
+}
+
 // Catches: a notice that waits for the next renewal of the leases.
 #[test]
 fn a_notice_follows_late_capabilities_at_once() {
@@ -158,21 +259,26 @@ fn a_notice_follows_late_capabilities_at_once() {
     assert!(has_sent_notice(&net));
 }
 
-// Catches: a restart in another cluster that discards this one's data.
+// Catches: a restart in another cluster that discards this one's data, only because that cluster's generation is later.
 #[test]
 fn a_notice_from_another_group_is_ignored() {
     let (mut net, _) = cluster(1);
-    let learner = restart_without_owners(&mut net);
-    let others = ["p", "q", "r", "s", "t", "u", "v"];
-    others.iter().for_each(|name| net.open(name, &strong(1)));
-    net.see(&others);
-    net.run_for(SECOND * 5);
-    net.put("p", "own", 1).unwrap();
-    net.sent.clear();
-    net.link(learner, "p");
+    restart_without_owners(&mut net);
+    let sender = replace_group(&mut net, 0);
+    let owner = start_other_cluster(&mut net);
+    assert_ignores_notice(&mut net, &sender, &owner);
+}
+
+// Catches: a defunct group that takes any other for its successor.
+#[test]
+fn a_defunct_group_ignores_a_notice_of_its_own_generation() {
+    let (mut net, _) = cluster(1);
+    let sender = restart_without_owners(&mut net);
+    let owner = start_other_cluster(&mut net);
+    end_voters(&mut net);
     net.run_for(SECOND);
-    assert!(has_sent_notice(&net));
-    assert_eq!(net.get("p", "own"), Some(1));
+    assert!(!net.node(&owner).shared.replicas.strong().unwrap().consensus().is_viable());
+    assert_ignores_notice(&mut net, sender, &owner);
 }
 
 // Catches: a lease from a node whose withdrawn restart is still decided; serving forwarded operations during the hold.
