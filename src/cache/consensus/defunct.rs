@@ -67,6 +67,8 @@ pub(super) struct Evidence {
     earlier: BTreeMap<GroupId, u64>,
     /// The peers that have been sent the notices on their current link.
     notified: BTreeSet<Peer>,
+    /// The peers that have reported a successor of this node's defunct group on their current link.
+    witnesses: BTreeSet<Peer>,
     repeat_at: Duration,
     /// The consecutive ticks without a leader, during which a successor could have been founded.
     leaderless_ticks: usize,
@@ -82,14 +84,20 @@ impl Evidence {
         self.notice_for(&group.id).is_some_and(|notice| group.applied() <= notice.index)
     }
 
-    /// Makes the notice due for `peer` again, because it may have been lost with the previous link.
+    pub(super) fn has_reported_successor(&self, peer: &Peer) -> bool {
+        self.witnesses.contains(peer)
+    }
+
+    /// Makes the notices due for `peer` again, because they may have been lost with the previous link.
     pub(super) fn handle_link_change(&mut self, peer: &Peer) {
         self.notified.remove(peer);
+        self.witnesses.remove(peer);
     }
 
     /// Notes that `group` is viable. If it has replaced the group of the notice, founding no longer has to wait for the
     /// old group's members.
     pub(super) fn handle_viable(&mut self, group: &GroupId) {
+        self.witnesses.clear();
         if let Some(notice) = self.notice.as_mut().filter(|notice| notice.group != *group) {
             notice.members.clear();
         }
@@ -97,14 +105,25 @@ impl Evidence {
 
     /// Makes `notice` the current one, and due for every peer.
     fn set_notice(&mut self, notice: Defunct) {
-        self.earlier.extend(self.notice.take().map(|known| (known.group, known.index)));
-        // A node without a group keeps the notice of the highest group as its current one.
         self.earlier.retain(|group, _| *group < notice.group);
+        if let Some(previous) = self.notice.replace(notice) {
+            self.keep_earlier(previous);
+        }
+        self.notified.clear();
+    }
+
+    /// Keeps a notice that awaits no members, if its group is lower than that of the current notice. A higher one
+    /// would displace the current notice on a peer that has no group.
+    fn keep_earlier(&mut self, notice: Defunct) {
+        let is_lower = self.notice.as_ref().is_some_and(|current| notice.group < current.group);
+        if !is_lower || !notice.members.is_empty() {
+            return;
+        }
+        let index = self.earlier.entry(notice.group).or_default();
+        *index = notice.index.max(*index);
         if self.earlier.len() > MAX_EARLIER {
             self.earlier.pop_first();
         }
-        self.notice = Some(notice);
-        self.notified.clear();
     }
 
     /// Returns true if every member is known to understand [`Defunct`] notices.
@@ -261,13 +280,21 @@ impl Consensus {
     }
 
     /// Handles a peer's notice. An invalid one is ignored.
-    pub(crate) fn handle_defunct(&mut self, notice: Defunct, now: Duration) {
+    pub(crate) fn handle_defunct(&mut self, from: &Peer, notice: Defunct, now: Duration) {
         let is_sound =
             notice.group.is_sound() && notice.index <= MAX_NUMBER && notice.members.len() <= MAX_NODES;
-        if is_sound && !self.rules.breaks(Mutation::NoticeIgnored) {
-            self.adopt_notice(notice, now);
-            self.drive(now);
+        if !is_sound || self.rules.breaks(Mutation::NoticeIgnored) {
+            return;
         }
+        match self.established() {
+            Some(own) if own.id == notice.group && notice.members.is_empty() => {
+                self.evidence.witnesses.insert(from.clone());
+            }
+            Some(_) => {}
+            None => self.evidence.keep_earlier(notice.clone()),
+        }
+        self.adopt_notice(notice, now);
+        self.drive(now);
     }
 
     /// Keeps `notice` if it is higher than the known one. This node then stops leading a group that the notice

@@ -99,11 +99,14 @@ impl Consensus {
         self.established().filter(|_| !self.recovery.replaced).map(|group| &group.id)
     }
 
-    /// Returns true if `group`, which has decided `config`, may overrule the `known` config of the same partition. That
-    /// takes this node's own group, or a later generation while this node has no viable group and would thus join it.
-    pub(crate) fn defers_to(&self, group: &GroupId, config: &Decided, known: &Decided) -> bool {
-        let is_successor = !self.is_viable() && config.generation() > known.generation();
-        is_successor || self.group_of_configs() == Some(group)
+    /// Returns true if `config`, which a member of `group` has sent, may overrule the `known` one of its partition.
+    /// Any other group than this node's own and its successors belongs to another cluster.
+    pub(crate) fn defers_to(&self, from: &Peer, group: &GroupId, config: &Decided, known: &Decided) -> bool {
+        let is_own = self.group_of_configs() == Some(group);
+        if config.generation() <= known.generation() {
+            return is_own;
+        }
+        !self.is_viable() && (is_own || self.evidence.has_reported_successor(from))
     }
 
     /// Returns the peers that this node's established group lacks the voters to admit, each with that group.

@@ -4,8 +4,8 @@
 //! The log reaches them only from the leader, and only once they are in its view, which one silent node can delay.
 //! Every member therefore passes on the restarts that it knows, to each peer with the capability `cluster-ages`.
 //!
-//! A member of a viable group ignores the restarts of any other group, which may belong to another cluster. So the
-//! notices of [`defunct`](super::defunct) groups go first.
+//! A node ignores a sender in another group, unless that sender has reported a successor of the node's own group. So
+//! the notices of [`defunct`](super::defunct) groups go first.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -429,7 +429,7 @@ impl CacheNode {
                 if self.shared.peers().opening_of(from).is_some()
                     && let Some((strong, _)) = self.shared.strong_mut()
                 {
-                    strong.handle_defunct(*notice, now);
+                    strong.handle_defunct(from, *notice, now);
                     self.run_to_quiescence(now);
                 }
             }
@@ -590,7 +590,7 @@ impl CacheNode {
                 }
             }
             strong::LossMessage::Restarted(group, partition, config) => {
-                if strong.handle_restart(&group, partition, &config, now, &shard)
+                if strong.handle_restart(from, &group, partition, &config, now, &shard)
                     && let Some(index) = self.shared.replicas.index_of(partition)
                 {
                     self.shared

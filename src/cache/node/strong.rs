@@ -69,7 +69,7 @@ pub(crate) enum LossMessage {
     Search(PartitionId, SearchMessage),
     /// The sender's group is established, but lacks the voters to admit the receiver.
     StalledGroup(GroupId),
-    /// The newest config that the sender knows of a partition that has restarted in this group.
+    /// The sender's group, and the newest config that it knows of a partition that has restarted.
     Restarted(GroupId, PartitionId, Decided),
 }
 
@@ -319,9 +319,9 @@ impl Strong {
     }
 
     /// Passes on a peer's notice that the group is defunct, so that this node can join in replacing it.
-    pub(super) fn handle_defunct(&mut self, notice: Defunct, now: Duration) {
+    pub(super) fn handle_defunct(&mut self, from: &Peer, notice: Defunct, now: Duration) {
         self.touched = true;
-        self.consensus.handle_defunct(notice, now);
+        self.consensus.handle_defunct(from, notice, now);
     }
 
     /// Returns `false` if this node knows another group.
@@ -332,6 +332,7 @@ impl Strong {
     /// Returns `true` if a peer's notice of a restart is new and binds this node. The next timeout passes it on.
     pub(super) fn handle_restart(
         &mut self,
+        from: &Peer,
         group: &GroupId,
         partition: PartitionId,
         config: &Decided,
@@ -340,7 +341,9 @@ impl Strong {
     ) -> bool {
         let replica = shard.replicas.get(shard.settings.shard.index_of(partition));
         let Some(known) = replica.and_then(Replica::decided) else { return false };
-        if !self.consensus.defers_to(group, config, known) || self.restarts.is_announced(partition, config) {
+        if !self.consensus.defers_to(from, group, config, known)
+            || self.restarts.is_announced(partition, config)
+        {
             return false;
         }
         self.leases.renew_at(now);

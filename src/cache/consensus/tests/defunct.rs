@@ -72,29 +72,54 @@ fn a_higher_notice_starts_a_new_attempt() {
             founder.handle_message(&peer, ConsensusMessage::Joined { group: group.clone(), opening }, now);
         }
     };
-    founder.handle_defunct(notice(7), now);
+    founder.handle_defunct(&peer(1, 1), notice(7), now);
     founder.handle_members(&BTreeSet::from([member(1, 1), member(2, 1)]), true, now);
     let first = attempt(&founder);
-    founder.handle_defunct(notice(8), now);
+    founder.handle_defunct(&peer(1, 1), notice(8), now);
     join(&mut founder, first);
     assert_eq!(founder.group(), None);
     let second = attempt(&founder);
-    founder.handle_defunct(notice(7), now);
+    founder.handle_defunct(&peer(1, 1), notice(7), now);
     join(&mut founder, second.clone());
     // A member that is late to learn of the notice does not call the founder back.
     founder.handle_message(&peer(1, 1), ConsensusMessage::Established { group: old.clone() }, now);
     assert_eq!(founder.group().unwrap().0, &second);
 }
 
-// Catches: notices without a bound, or in an order in which a new node would drop the earlier ones
+// Catches: notices without a bound, or out of order; dropping those that arrive late
 #[test]
 fn a_node_passes_on_the_notices_of_the_latest_groups() {
     let mut machine = Consensus::new(member(0, 2), 3, 2, 1, SECOND);
     let group = |attempt| GroupId { attempt, founder: member(0, 1) };
     let notice = |attempt| Defunct { group: group(attempt), index: 7, members: Vec::new() };
-    (1..=20).for_each(|attempt| machine.handle_defunct(notice(attempt), SECOND));
+    for attempt in (10..=20).chain(1..10) {
+        machine.handle_defunct(&peer(1, 1), notice(attempt), SECOND);
+    }
     assert_eq!(machine.take_notices(&peer(1, 1)), Vec::from_iter((4..=20).map(notice)));
     assert_eq!(machine.take_notices(&peer(1, 1)), []);
+}
+
+// Catches: reporting a successor only because another group is defunct too, so that its founders await too few members
+#[test]
+fn a_displaced_notice_is_not_passed_on_without_its_members() {
+    let mut machine = Consensus::new(member(0, 2), 3, 2, 1, SECOND);
+    let group = |attempt| GroupId { attempt, founder: member(0, 1) };
+    let notice = |attempt| Defunct { group: group(attempt), index: 7, members: vec![peer(2, 1)] };
+    machine.handle_defunct(&peer(1, 1), notice(1), SECOND);
+    machine.handle_defunct(&peer(1, 1), notice(2), SECOND);
+    assert_eq!(machine.take_notices(&peer(1, 1)), [notice(2)]);
+}
+
+// Catches: a viable group that discards a partition because one of its members has followed another cluster
+#[test]
+fn only_a_defunct_member_accepts_a_later_generation() {
+    let (mut all, now) = working_group();
+    let from = all[1].me.peer.clone();
+    let group = all[0].group().unwrap().0.clone();
+    let config = |born| Decided { epoch: Epoch::new(born, from.clone()), owners: vec![from.clone()], born };
+    assert!(!all[0].defers_to(&from, &group, &config(1 << 32), &config(1)));
+    restart_others(&mut all[0], Vec::new(), now);
+    assert!(all[0].defers_to(&from, &group, &config(1 << 32), &config(1)));
 }
 
 // Catches: awaiting only the applied members, although the ended voters may have committed the next entry

@@ -73,18 +73,23 @@ fn roll_out(net: &mut Net) {
     }
 }
 
-/// Ends the voters of the latest view, and returns a survivor.
-fn end_voters(net: &mut Net) -> String {
-    let voters = net.nodes[&net.view[0]].shared.replicas.strong().unwrap().voters();
-    voters.iter().for_each(|voter| net.close(voter.node.as_str()));
+/// Ends the voters of the latest view, except the `spared` ones. Returns a survivor.
+fn end_voters(net: &mut Net, spared: &[Peer]) -> String {
+    let mut voters = net.nodes[&net.view[0]].shared.replicas.strong().unwrap().voters();
+    voters.retain(|voter| !spared.contains(voter));
+    for voter in &voters {
+        net.close(voter.node.as_str());
+    }
     net.run_for(SECOND);
-    voters.iter().for_each(|voter| net.kill(voter.node.as_str()));
+    for voter in &voters {
+        net.kill(voter.node.as_str());
+    }
     net.view[0].node.to_string()
 }
 
 /// Ends the voters of the latest view, and adds the nodes that a successor needs. Returns a survivor.
 fn replace_group(net: &mut Net, round: usize) -> String {
-    let survivor = end_voters(net);
+    let survivor = end_voters(net, &[]);
     for number in net.view.len()..NAMES.len() {
         add(net, &format!("new-{round}-{number}"));
     }
@@ -96,7 +101,9 @@ fn replace_group(net: &mut Net, round: usize) -> String {
 /// Starts an unrelated cluster in which the key `own` has the value 1. Returns its primary.
 fn start_other_cluster(net: &mut Net) -> String {
     let names = ["p", "q", "r", "s", "t", "u", "v"];
-    names.iter().for_each(|name| net.open(name, &strong(1)));
+    for name in names {
+        net.open(name, &strong(1));
+    }
     net.see(&names);
     net.run_for(SECOND * 5);
     net.put("p", "own", 1).unwrap();
@@ -259,26 +266,27 @@ fn a_notice_follows_late_capabilities_at_once() {
     assert!(has_sent_notice(&net));
 }
 
-// Catches: a restart in another cluster that discards this one's data, only because that cluster's generation is later.
+// Catches: a restart in another cluster that discards this one's data.
 #[test]
 fn a_notice_from_another_group_is_ignored() {
     let (mut net, _) = cluster(1);
-    restart_without_owners(&mut net);
-    let sender = replace_group(&mut net, 0);
+    let sender = restart_without_owners(&mut net);
     let owner = start_other_cluster(&mut net);
-    assert_ignores_notice(&mut net, &sender, &owner);
+    assert_ignores_notice(&mut net, sender, &owner);
 }
 
 // Catches: a defunct group that takes any other for its successor.
 #[test]
-fn a_defunct_group_ignores_a_notice_of_its_own_generation() {
+fn a_defunct_group_ignores_a_notice_from_another_cluster() {
     let (mut net, _) = cluster(1);
-    let sender = restart_without_owners(&mut net);
+    restart_without_owners(&mut net);
+    let sender = replace_group(&mut net, 0);
     let owner = start_other_cluster(&mut net);
-    end_voters(&mut net);
+    let owners = net.node(&owner).status(PartitionId::new(0)).owners;
+    end_voters(&mut net, &owners);
     net.run_for(SECOND);
     assert!(!net.node(&owner).shared.replicas.strong().unwrap().consensus().is_viable());
-    assert_ignores_notice(&mut net, sender, &owner);
+    assert_ignores_notice(&mut net, &sender, &owner);
 }
 
 // Catches: a lease from a node whose withdrawn restart is still decided; serving forwarded operations during the hold.
