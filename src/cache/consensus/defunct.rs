@@ -68,7 +68,7 @@ pub(super) struct Evidence {
     /// The peers that have been sent the notices on their current link.
     notified: BTreeSet<Peer>,
     /// The peers that have reported a successor of this node's defunct group on their current link.
-    witnesses: BTreeSet<Peer>,
+    reporters: BTreeSet<Peer>,
     repeat_at: Duration,
     /// The consecutive ticks without a leader, during which a successor could have been founded.
     leaderless_ticks: usize,
@@ -85,19 +85,19 @@ impl Evidence {
     }
 
     pub(super) fn has_reported_successor(&self, peer: &Peer) -> bool {
-        self.witnesses.contains(peer)
+        self.reporters.contains(peer)
     }
 
     /// Makes the notices due for `peer` again, because they may have been lost with the previous link.
     pub(super) fn handle_link_change(&mut self, peer: &Peer) {
         self.notified.remove(peer);
-        self.witnesses.remove(peer);
+        self.reporters.remove(peer);
     }
 
     /// Notes that `group` is viable. If it has replaced the group of the notice, founding no longer has to wait for the
     /// old group's members.
     pub(super) fn handle_viable(&mut self, group: &GroupId) {
-        self.witnesses.clear();
+        self.reporters.clear();
         if let Some(notice) = self.notice.as_mut().filter(|notice| notice.group != *group) {
             notice.members.clear();
         }
@@ -288,7 +288,7 @@ impl Consensus {
         }
         match self.established() {
             Some(own) if own.id == notice.group && notice.members.is_empty() => {
-                self.evidence.witnesses.insert(from.clone());
+                self.evidence.reporters.insert(from.clone());
             }
             Some(_) => {}
             None => self.evidence.keep_earlier(notice.clone()),

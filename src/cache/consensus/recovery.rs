@@ -100,7 +100,7 @@ impl Consensus {
     }
 
     /// Returns true if `config`, which a member of `group` has sent, may overrule the `known` one of its partition.
-    /// Any other group than this node's own and its successors belongs to another cluster.
+    /// Only this node's own group and its successors count: any other is outdated or belongs to another cluster.
     pub(crate) fn defers_to(&self, from: &Peer, group: &GroupId, config: &Decided, known: &Decided) -> bool {
         let is_own = self.group_of_configs() == Some(group);
         if config.generation() <= known.generation() {

@@ -488,7 +488,7 @@ impl Strong {
         let readers = peers.up().filter(|peer| peers.has(peer, Capability::ClusterAges) == Some(true));
         let configs = known_configs(shard.replicas, shard.settings.shard);
         for (peer, partition, config) in self.restarts.take_due(configs, readers) {
-            self.send_notices(&peer, shard);
+            self.send_defunct(&peer, shard);
             shard.send_loss(peer, LossMessage::Restarted(group.clone(), partition, config));
         }
     }
@@ -544,20 +544,19 @@ impl Strong {
         let peers = shard.membership.peers();
         let owed: Vec<&Peer> = peers.up().filter(|peer| self.consensus.owes_notice(peer)).collect();
         for peer in owed {
-            self.send_notices(peer, shard);
+            self.send_defunct(peer, shard);
         }
     }
 
     /// Sends a message of the group after the messages that must precede it. Drops it if they cannot be sent yet.
     fn send_consensus(&mut self, to: Peer, message: ConsensusMessage, shard: &mut Surroundings<'_>) {
         let peers = shard.membership.peers();
-        // The notice of a defunct group must come first, and has to wait for the peer's capabilities. All senders
-        // retry.
-        let is_owed = self.consensus.owes_notice(&to) && !self.consensus.is_viable();
-        if is_owed && peers.has(&to, Capability::CacheSplits).is_none() {
+        // The notices of defunct groups must come first, because a member ignores those of other groups than its own.
+        // They have to wait for the peer's capabilities. All senders retry.
+        if self.consensus.owes_notice(&to) && peers.has(&to, Capability::CacheSplits).is_none() {
             return;
         }
-        self.send_notices(&to, shard);
+        self.send_defunct(&to, shard);
         if let ConsensusMessage::Joined { .. } = message {
             // Until the founder's capabilities are known, this node cannot send the configs that the
             // founder needs. The founder repeats its request.
@@ -571,7 +570,7 @@ impl Strong {
     }
 
     /// Sends the notices of defunct groups, if `to` is owed them and can read them.
-    fn send_notices(&mut self, to: &Peer, shard: &mut Surroundings<'_>) {
+    fn send_defunct(&mut self, to: &Peer, shard: &mut Surroundings<'_>) {
         let peers = shard.membership.peers();
         let can_read = peers.has(to, Capability::CacheSplits) == Some(true) && peers.is_up(to);
         if !can_read {

@@ -122,6 +122,23 @@ fn only_a_defunct_member_accepts_a_later_generation() {
     assert!(all[0].defers_to(&from, &group, &config(1 << 32), &config(1)));
 }
 
+// Catches: trusting a peer that may have joined another cluster since, or that has reported on an earlier group
+#[test]
+fn a_report_of_a_successor_ends_with_its_link_or_a_viable_group() {
+    let (mut all, now) = working_group();
+    let from = all[1].me.peer.clone();
+    let machine = &mut all[0];
+    let group = machine.group().unwrap().0.clone();
+    let notice = |index| Defunct { group: group.clone(), index, members: Vec::new() };
+    machine.handle_defunct(&from, notice(0), now);
+    assert!(machine.is_viable());
+    assert!(!machine.evidence.has_reported_successor(&from));
+    machine.handle_defunct(&from, notice(1000), now);
+    assert!(machine.evidence.has_reported_successor(&from));
+    machine.handle_peer_down(&from, now);
+    assert!(!machine.evidence.has_reported_successor(&from));
+}
+
 // Catches: awaiting only the applied members, although the ended voters may have committed the next entry
 #[test]
 fn a_member_that_is_logged_but_not_applied_is_awaited() {

@@ -60,12 +60,15 @@ fn add(net: &mut Net, name: &str) {
     net.set_view(view);
 }
 
-/// Replaces each node of the latest view with one of another name.
+/// Replaces each node of the latest view with one of another name, whose capabilities arrive late.
 fn roll_out(net: &mut Net) {
     for old in net.view.clone() {
         let old = old.node.as_str();
-        add(net, &format!("new-{old}"));
-        net.run_for(SECOND * 2);
+        net.delay_capabilities = true;
+        add(net, &format!("next-{old}"));
+        net.run_for(SECOND);
+        net.delay_capabilities = false;
+        net.learn_capabilities();
         net.with(old, |node, now| node.drain(now));
         net.run_for(SECOND * 5);
         assert!(net.node(old).is_drained());
@@ -96,6 +99,26 @@ fn replace_group(net: &mut Net, round: usize) -> String {
     net.run_for(SECOND * 5);
     assert!(net.node(&survivor).shared.replicas.strong().unwrap().consensus().is_working());
     survivor
+}
+
+/// Cuts off the owners, and replaces one by one the voters that `owner` knows on the other side.
+fn crash_voters_unseen(net: &mut Net, owner: &str) {
+    cut_off_owners(net);
+    for voter in net.node(owner).shared.replicas.strong().unwrap().voters() {
+        if net.view.contains(&voter) {
+            add(net, &format!("new-{}", voter.node));
+            net.kill(voter.node.as_str());
+            net.run_for(SECOND * 8);
+        }
+    }
+}
+
+fn assert_rejoins(net: &mut Net, owner: &str) {
+    let caller = net.view[0].node.to_string();
+    heal(net);
+    net.run_for(SECOND * 5);
+    assert!(net.node(owner).shared.replicas.strong().unwrap().consensus().is_working());
+    assert_eq!(net.get(&caller, "old"), Some(7));
 }
 
 /// Starts an unrelated cluster in which the key `own` has the value 1. Returns its primary.
@@ -234,22 +257,24 @@ fn a_backup_passes_on_a_restart_by_a_successor() {
 
 // Catches: a member that waits forever for its crashed voters, because the others recall only the last defunct group.
 #[test]
-fn owners_that_have_missed_two_groups_rejoin_with_their_data() {
+fn owners_that_have_missed_sixteen_groups_rejoin_with_their_data() {
     let (mut net, primary) = cluster(1);
-    cut_off_owners(&mut net);
-    for voter in net.node(&primary).shared.replicas.strong().unwrap().voters() {
-        if net.view.contains(&voter) {
-            add(&mut net, &format!("new-{}", voter.node));
-            net.kill(voter.node.as_str());
-            net.run_for(SECOND * 8);
-        }
+    crash_voters_unseen(&mut net, &primary);
+    for round in 0..16 {
+        replace_group(&mut net, round);
     }
+    assert_rejoins(&mut net, &primary);
+}
+
+// Catches: a node that is admitted before it is told of the defunct groups, and therefore never passes them on.
+#[test]
+fn owners_that_have_missed_two_groups_and_a_rollout_rejoin_with_their_data() {
+    let (mut net, primary) = cluster(1);
+    crash_voters_unseen(&mut net, &primary);
     replace_group(&mut net, 0);
-    let survivor = replace_group(&mut net, 1);
-    heal(&mut net);
-    net.run_for(SECOND * 5);
-    assert!(net.node(&primary).shared.replicas.strong().unwrap().consensus().is_working());
-    assert_eq!(net.get(&survivor, "old"), Some(7));
+    replace_group(&mut net, 1);
+    roll_out(&mut net);
+    assert_rejoins(&mut net, &primary);
 }
 
 // Catches: a notice that waits for the next renewal of the leases.
