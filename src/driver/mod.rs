@@ -226,6 +226,11 @@ impl Driver {
         let mut settings = Settings::from(&config);
         settings.hash_seed = random_seed();
         settings.chunk_bytes = settings.chunk_bytes.min(chunk_bytes);
+        if link_sampler.is_attached() {
+            // The link driver applies this timeout, and discounts pauses. The node's own timer could fire first, and
+            // make it ready before the transport has reported that it is refused or alone.
+            settings.singleton_timeout = Time::MAX;
+        }
         let start = Instant::now();
         let gaps = GapTracker::new(&settings, max_frame);
         let majority = Majority::new(me.clone(), &settings);

@@ -16,6 +16,11 @@ impl LinkSampler {
         self.0.get_or_init(|| source);
     }
 
+    /// Returns true if the transport runs a [`LinkDriver`].
+    pub(crate) fn is_attached(&self) -> bool {
+        self.0.get().is_some()
+    }
+
     /// Returns one sample for each peer, or none if the transport does not run a [`LinkDriver`].
     pub(crate) fn sample(&self) -> Vec<LinkSample> {
         let Some(source) = self.0.get().and_then(Weak::upgrade) else { return Vec::new() };

@@ -239,3 +239,16 @@ async fn a_node_is_alone_only_after_singleton_timeout() {
     a.until_ready(WATCHDOG).await.unwrap();
     assert_eq!(began.elapsed(), timeout);
 }
+
+// Catches: a second timer in the scope, which counts a pause and lets the node pass for a majority of one.
+#[tokio::test(start_paused = true)]
+async fn a_pause_does_not_end_the_wait_for_a_seed() {
+    let transport = Stranded(Endpoint::new(node_id("a"), LinkConfig::default()));
+    let a = scope(transport, Config::default()).await;
+    let timeout = Config::default().singleton_timeout;
+    tokio::time::advance(timeout).await;
+    let resumed = Instant::now();
+    a.subscribe("room").await.unwrap();
+    assert!(a.health().majority.reasons.contains(&Reason::StartedAlone), "{:?}", a.health());
+    assert!((timeout / 2..timeout).contains(&resumed.elapsed()), "{:?}", resumed.elapsed());
+}
