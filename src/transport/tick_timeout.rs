@@ -3,12 +3,15 @@
 //! A plain deadline can pass while the process is suspended or starved of CPU. The peers' answers may then be
 //! waiting unread, or the requests may not have been sent yet, and a node that stopped waiting would start
 //! alone beside a running cluster. The timeout is therefore counted in ticks, and one poll consumes at most
-//! one tick, however late it comes.
+//! one tick, however late it comes. If a pause covers the end of the last tick, that tick is repeated: only once, so
+//! that a process which is always late still stops waiting.
 
 use std::time::Duration;
 
 /// The number of ticks into which a timeout is divided.
 const TICKS: u32 = 10;
+/// A timer that is later than this indicates that the process was paused.
+pub(super) const PAUSE_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// A timeout that expires once its duration has passed and each of its [`TICKS`] ticks has been polled.
 #[derive(Clone, Debug)]
@@ -19,6 +22,8 @@ pub(crate) struct TickTimeout {
     next: Duration,
     /// Ticks remaining.
     ticks: u32,
+    /// True once the last tick has been repeated.
+    has_repeated: bool,
 }
 
 impl TickTimeout {
@@ -26,14 +31,18 @@ impl TickTimeout {
     pub(crate) fn new(now: Duration, length: Duration) -> Self {
         let step = length / TICKS;
         let ticks = if length.is_zero() { 0 } else { TICKS };
-        Self { step, next: now.saturating_add(step), ticks }
+        Self { step, next: now.saturating_add(step), ticks, has_repeated: false }
     }
 
     /// Consumes one tick if it is due, and returns whether the timeout has expired.
     ///
     /// Call this at [`TickTimeout::next_tick`], after processing the input that has arrived by then.
     pub(crate) fn poll(&mut self, now: Duration) -> bool {
-        if self.ticks > 0 && now >= self.next {
+        let was_paused = now.saturating_sub(self.next) > PAUSE_THRESHOLD;
+        if self.ticks == 1 && was_paused && !self.has_repeated {
+            self.has_repeated = true;
+            self.next = now.saturating_add(self.step);
+        } else if self.ticks > 0 && now >= self.next {
             self.ticks -= 1;
             let on_time = self.next.saturating_add(self.step);
             self.next = if now < on_time { on_time } else { now.saturating_add(self.step) };
@@ -67,6 +76,13 @@ mod tests {
         assert_eq!(ticks, 10);
         assert!(timeout.poll(now), "an expired timeout stays expired");
         assert_eq!(timeout.next_tick(), None);
+    }
+
+    #[test]
+    fn a_process_that_is_always_late_gets_one_more_tick() {
+        let mut timeout = TickTimeout::new(Duration::ZERO, SEC);
+        let polls = (1..100).find(|poll| timeout.poll(SEC * *poll));
+        assert_eq!(polls, Some(TICKS + 1));
     }
 
     #[test]

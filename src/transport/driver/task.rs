@@ -14,6 +14,7 @@ use super::startup::{RefusalLog, Startup};
 use super::{Event, LinkDriver, Phase, Stop, TaskGuard};
 use crate::transport::Problem;
 use crate::transport::link::{Links, RawId, Refusal, Time};
+use crate::transport::tick_timeout::PAUSE_THRESHOLD;
 use crate::types::{Incarnation, NodeId, Peer};
 
 const MIN_NODES_ADVICE: &str = "If they are running, a second cluster can form here, whose writes lose to theirs; \
@@ -21,8 +22,6 @@ const MIN_NODES_ADVICE: &str = "If they are running, a second cluster can form h
 
 /// The longest that continuous input may delay timers.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(50);
-/// A timer that is later than this indicates that the process was paused.
-const PAUSE_THRESHOLD: Duration = Duration::from_millis(100);
 /// The number of passes without a sleep after which the task yields.
 const MAX_PASSES: u32 = 32;
 

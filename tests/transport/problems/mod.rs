@@ -252,3 +252,18 @@ async fn a_pause_does_not_end_the_wait_for_a_seed() {
     assert!(a.health().majority.reasons.contains(&Reason::StartedAlone), "{:?}", a.health());
     assert!((timeout / 2..timeout).contains(&resumed.elapsed()), "{:?}", resumed.elapsed());
 }
+
+// Catches: starting alone right after a pause, before the seeds have been tried again.
+#[tokio::test(start_paused = true)]
+async fn a_pause_at_the_end_of_the_wait_for_a_seed_leaves_time_for_an_answer() {
+    let timeout = Config::default().singleton_timeout;
+    for pause in [timeout / 10, timeout] {
+        let transport = Stranded(Endpoint::new(node_id("a"), LinkConfig::default()));
+        let a = scope(transport, Config::default()).await;
+        tokio::time::sleep(timeout - timeout / 20).await;
+        tokio::time::advance(pause).await;
+        let resumed = Instant::now();
+        a.until_ready(WATCHDOG).await.unwrap();
+        assert!((timeout / 10..timeout / 5).contains(&resumed.elapsed()), "{:?}", resumed.elapsed());
+    }
+}
