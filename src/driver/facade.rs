@@ -252,6 +252,12 @@ impl Driver {
         tokio::time::timeout(timeout, settled).await.map(drop).map_err(|_| timeout)
     }
 
+    /// True until a promised report of the end of discovery. The transport may still say that this node started alone.
+    #[cfg(feature = "cache")]
+    pub(crate) fn is_discovering(&self) -> bool {
+        self.readiness.is_discovering()
+    }
+
     /// Returns the reasons why this node cannot take part in the cluster. A view change is not one of them.
     pub(crate) fn obstacles(&self) -> Vec<Reason> {
         if self.is_stopped() {

@@ -81,7 +81,10 @@ impl Driver {
 
     /// Tells the node that the transport's initial discovery of peers has finished. Joins wait for that.
     pub(super) fn discovery_settled(&self) {
+        self.readiness.handle_discovery_settled();
         self.update(|node, _| node.handle_discovery_settled(self.now()));
+        // The node reports no change if its own timer has fired first.
+        self.publish_change();
     }
 
     /// Records why the transport cannot take part in the cluster, or with `None` that it has recovered. If another

@@ -228,7 +228,7 @@ impl Driver {
         settings.chunk_bytes = settings.chunk_bytes.min(chunk_bytes);
         if link_sampler.is_attached() {
             // The link driver applies this timeout, and discounts pauses. The node's own timer could fire first, and
-            // make it ready before the transport has reported that it is refused or alone.
+            // release the joins before the seeds have had time to answer.
             settings.singleton_timeout = Time::MAX;
         }
         let start = Instant::now();

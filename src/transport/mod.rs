@@ -207,7 +207,7 @@ pub enum TransportError {
 ///
 /// | report | when |
 /// |---|---|
-/// | `discovery_started` | First. The node is then not ready before `discovery_settled`, for which it waits up to `singleton_timeout` after `start`. |
+/// | `discovery_started` | First. The node is then not ready before `discovery_settled`. |
 /// | `started_alone` | Before `discovery_settled`, if other nodes or seeds are known and none has answered. |
 /// | `expect_dials` | Before `discovery_settled`, if nodes that this one does not know may dial it, as they dial a seed. An `Endpoint` leaves this report to you. |
 /// | `discovery_settled` | If none of the known nodes answers, only after `Inbound::singleton_timeout`. |
@@ -359,7 +359,7 @@ pub trait Receiver: Send + Sync + 'static {
     /// wrong.
     fn link_refused(&self) {}
     /// Reports that initial discovery has begun, and promises that [`Receiver::discovery_settled`] follows.
-    /// The node is then not ready before that report or [`Inbound::singleton_timeout`], even if it has peers.
+    /// The node is then not ready before that report, even if it has peers.
     fn discovery_started(&self) {}
     /// Reports, before [`Receiver::discovery_settled`], that other nodes or seeds are known and none has answered. The
     /// node is then outside the [majority](crate::guide::failures#the-majority) until it meets another.

@@ -267,3 +267,66 @@ async fn a_pause_at_the_end_of_the_wait_for_a_seed_leaves_time_for_an_answer() {
         assert!((timeout / 10..timeout / 5).contains(&resumed.elapsed()), "{:?}", resumed.elapsed());
     }
 }
+
+/// A transport without an `Endpoint`, which gives up on its seeds some time after `singleton_timeout`.
+struct SlowDiscovery(Peer);
+
+impl SlowDiscovery {
+    const DURATION: Duration = Duration::from_secs(7);
+}
+
+#[async_trait]
+impl Transport for SlowDiscovery {
+    fn node(&self) -> &NodeId {
+        &self.0.node
+    }
+    async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
+        inbound.discovery_started();
+        tokio::spawn(async move {
+            tokio::time::sleep(Self::DURATION).await;
+            inbound.started_alone();
+            inbound.discovery_settled();
+        });
+        Ok(self.0.clone())
+    }
+    async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
+        self.try_send(to, frame)
+    }
+    fn try_send(&self, to: &Peer, _: Frame) -> Result<(), SendError> {
+        panic!("{to} was never reported up")
+    }
+    fn max_frame(&self) -> usize {
+        64 << 20
+    }
+    async fn shutdown(&self) {}
+}
+
+// Catches: taking the node's own timer for the transport's report.
+#[tokio::test(start_paused = true)]
+async fn readiness_waits_for_the_promised_end_of_discovery_but_joins_do_not() {
+    let began = Instant::now();
+    let a = scope(SlowDiscovery(peer("a", 1)), Config::default()).await;
+    a.subscribe("room").await.unwrap();
+    assert!(began.elapsed() < SlowDiscovery::DURATION);
+    a.until_ready(WATCHDOG).await.unwrap();
+    assert_eq!(began.elapsed(), SlowDiscovery::DURATION);
+    assert_eq!(a.health().majority.reasons, [Reason::StartedAlone]);
+}
+
+// Catches: a cache that starts as a majority of one, before the transport has said that its seeds are silent.
+#[cfg(feature = "cache")]
+#[tokio::test(start_paused = true)]
+async fn a_cache_waits_for_the_promised_end_of_discovery() {
+    use muster_router::cache::{CacheConfig, KeyValue};
+
+    for require_majority in [false, true] {
+        let began = Instant::now();
+        let a = scope(SlowDiscovery(peer("a", 1)), Config::default()).await;
+        tokio::time::sleep(Config::default().singleton_timeout).await;
+        let cache = a.cache(CacheConfig::new("shop").require_majority(require_majority)).await.unwrap();
+        let stock: KeyValue<u64, u64> = cache.keyvalue("stock").unwrap();
+        let written = stock.put(&1, &1).await;
+        assert_eq!(written.is_err(), require_majority, "{written:?}");
+        assert!(began.elapsed() >= SlowDiscovery::DURATION);
+    }
+}

@@ -122,9 +122,12 @@ impl ShardState {
     /// Passes the current membership view to the node. The view is read under the shard's lock, so that an older view
     /// cannot follow a newer one.
     fn read_view(&mut self, driver: &Driver) {
+        // Read first, so that the side includes every report that precedes the end of discovery.
+        let is_discovering = driver.is_discovering();
         let (published, side) = driver.view_and_side();
+        let settled = published.settled && !is_discovering;
         let members: Vec<Peer> = published.view.peers().cloned().collect();
-        self.node.handle_view_and_side(&members, published.settled, side, driver.now());
+        self.node.handle_view_and_side(&members, settled, side, driver.now());
     }
 
     /// Passes a message to the node, unless the session with its sender has ended.
