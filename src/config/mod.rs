@@ -99,8 +99,8 @@ pub struct Config {
     ///
     /// Joins wait during this time; broadcasts do not. The wait ends early if the transport reports that
     /// discovery has finished. Choose a value above your slowest connection setup. Otherwise the other nodes
-    /// do not learn of early joins until the views have merged. With the built-in transports or an `Endpoint`, a pause of
-    /// the process counts as at most a tenth of this time.
+    /// do not learn of early joins until the views have merged. With the built-in transports or an `Endpoint`, a pause
+    /// of the process counts as at most a tenth of this time.
     #[serde(with = "input::duration")]
     pub singleton_timeout: Duration,
     /// How long a request to another node may go without progress. Range: 1 ms to 10 minutes, and below

@@ -45,7 +45,7 @@ impl TickTimeout {
         } else if self.ticks > 0 && now >= self.next {
             self.ticks -= 1;
             let on_time = self.next.saturating_add(self.step);
-            self.next = if now < on_time { on_time } else { now.saturating_add(self.step) };
+            self.next = if now < on_time && !was_paused { on_time } else { now.saturating_add(self.step) };
         }
         self.ticks == 0
     }

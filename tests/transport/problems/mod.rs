@@ -257,11 +257,11 @@ async fn a_pause_does_not_end_the_wait_for_a_seed() {
 #[tokio::test(start_paused = true)]
 async fn a_pause_at_the_end_of_the_wait_for_a_seed_leaves_time_for_an_answer() {
     let timeout = Config::default().singleton_timeout;
-    for pause in [timeout / 10, timeout] {
+    for (from, until) in [(4_750, 5_250), (4_750, 10_000), (4_010, 4_990)] {
         let transport = Stranded(Endpoint::new(node_id("a"), LinkConfig::default()));
         let a = scope(transport, Config::default()).await;
-        tokio::time::sleep(timeout - timeout / 20).await;
-        tokio::time::advance(pause).await;
+        tokio::time::sleep(Duration::from_millis(from)).await;
+        tokio::time::advance(Duration::from_millis(until - from)).await;
         let resumed = Instant::now();
         a.until_ready(WATCHDOG).await.unwrap();
         assert!((timeout / 10..timeout / 5).contains(&resumed.elapsed()), "{:?}", resumed.elapsed());
