@@ -252,10 +252,10 @@ impl Driver {
         tokio::time::timeout(timeout, settled).await.map(drop).map_err(|_| timeout)
     }
 
-    /// True until a promised report of the end of discovery. The transport may still say that this node started alone.
+    /// True while the transport may still report that this node has started alone.
     #[cfg(feature = "cache")]
-    pub(crate) fn is_discovering(&self) -> bool {
-        self.readiness.is_discovering()
+    pub(crate) fn may_start_alone(&self) -> bool {
+        self.readiness.may_start_alone()
     }
 
     /// Returns the reasons why this node cannot take part in the cluster. A view change is not one of them.

@@ -81,7 +81,7 @@ impl Driver {
 
     /// Tells the node that the transport's initial discovery of peers has finished. Joins wait for that.
     pub(super) fn discovery_settled(&self) {
-        self.readiness.handle_discovery_settled();
+        self.readiness.handle_discovery_outcome();
         self.update(|node, _| node.handle_discovery_settled(self.now()));
         // The node reports no change if its own timer has fired first.
         self.publish_change();

@@ -207,8 +207,9 @@ struct State {
     /// two nodes that start together could otherwise agree on a view before either has met the running
     /// cluster.
     expects_discovery: bool,
-    /// True once the transport has made that report. `Published::settled` may be earlier: it has a timeout.
-    discovery_reported: bool,
+    /// True until that report or the first peer. The transport may still say that this node has started alone, so the
+    /// node waits beyond `singleton_timeout`. One with peers must not: they need its vote and its replicas.
+    may_start_alone: bool,
     dispute: Option<Dispute>,
     /// True if a peer has named a node that this one does not reach, since the nodes last agreed on a view.
     lacks_link: bool,
@@ -229,17 +230,19 @@ impl ReadinessGate {
 
     /// Keeps the node from being ready until the transport reports the end of discovery.
     pub(super) fn expect_discovery(&self) {
-        self.state.lock().expects_discovery = true;
+        let mut state = self.state.lock();
+        state.expects_discovery = true;
+        state.may_start_alone = true;
     }
 
-    pub(super) fn handle_discovery_settled(&self) {
-        self.state.lock().discovery_reported = true;
+    /// Notes that discovery has found a peer or has ended.
+    pub(super) fn handle_discovery_outcome(&self) {
+        self.state.lock().may_start_alone = false;
     }
 
-    /// Returns `true` if the transport has promised to report the end of discovery, and has not yet done so.
-    pub(super) fn is_discovering(&self) -> bool {
-        let state = self.state.lock();
-        state.expects_discovery && !state.discovery_reported
+    #[cfg(feature = "cache")]
+    pub(super) fn may_start_alone(&self) -> bool {
+        self.state.lock().may_start_alone
     }
 
     /// Notes that a peer's view has a node that this one does not reach.
@@ -265,7 +268,7 @@ impl ReadinessGate {
         state.dispute = None;
         state.lacks_link = false;
         state.past_waiting = false;
-        let discovered = !state.expects_discovery || (state.discovery_reported && published.settled);
+        let discovered = (published.settled && !state.may_start_alone) || !state.expects_discovery;
         let joined = state.started || (discovered && published.view.len() >= self.min_nodes);
         let ready = joined && state.problem.is_none();
         state.started |= ready;
@@ -282,11 +285,7 @@ impl ReadinessGate {
     /// [is past waiting](Self::is_past_waiting), and counts as started although it is not `Ready`. Returns `true` if
     /// that state has changed.
     pub(super) fn handle_timeout(&self, published: &Published, now: Duration) -> bool {
-        if published.status == Status::Ready
-            || !published.settled
-            || published.superseded
-            || self.is_discovering()
-        {
+        if published.status == Status::Ready || !published.settled || published.superseded {
             return false;
         }
         let mut state = self.state.lock();

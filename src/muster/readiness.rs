@@ -63,7 +63,8 @@ impl Muster {
     ///
     /// `Ready` means that all nodes in this node's view agree on it. A node that every peer refuses does not
     /// become ready. One that reaches no peer within `singleton_timeout` becomes ready alone; set
-    /// [`min_nodes`](crate::MusterBuilder::min_nodes) to prevent that.
+    /// [`min_nodes`](crate::MusterBuilder::min_nodes) to prevent that. Your own transport can
+    /// [extend that wait](crate::transport::Receiver::discovery_started).
     ///
     /// # Errors
     /// Returns [`NotReady`], with the reasons, if `timeout` elapses, the scope stops or another process takes

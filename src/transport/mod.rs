@@ -203,11 +203,12 @@ pub enum TransportError {
 /// # Implementing the trait directly
 ///
 /// An `Endpoint` also makes the following reports. They are optional for other transports, but readiness and gap
-/// reports are less exact without them.
+/// reports are less exact without them. `require_majority` needs the first two to stop a node that starts cut off.
+/// Without `discovery_settled`, joins and caches always wait for `singleton_timeout`.
 ///
 /// | report | when |
 /// |---|---|
-/// | `discovery_started` | First. The node is then not ready before `discovery_settled`. |
+/// | `discovery_started` | First. The node is then not ready before `discovery_settled`. If it has met a peer, it waits at most `singleton_timeout`. |
 /// | `started_alone` | Before `discovery_settled`, if other nodes or seeds are known and none has answered. |
 /// | `expect_dials` | Before `discovery_settled`, if nodes that this one does not know may dial it, as they dial a seed. An `Endpoint` leaves this report to you. |
 /// | `discovery_settled` | If none of the known nodes answers, only after `Inbound::singleton_timeout`. |
@@ -359,7 +360,8 @@ pub trait Receiver: Send + Sync + 'static {
     /// wrong.
     fn link_refused(&self) {}
     /// Reports that initial discovery has begun, and promises that [`Receiver::discovery_settled`] follows.
-    /// The node is then not ready before that report, even if it has peers.
+    /// The node is then not ready before that report. If it has met a peer, it waits at most
+    /// [`Inbound::singleton_timeout`].
     fn discovery_started(&self) {}
     /// Reports, before [`Receiver::discovery_settled`], that other nodes or seeds are known and none has answered. The
     /// node is then outside the [majority](crate::guide::failures#the-majority) until it meets another.

@@ -167,7 +167,8 @@ impl Muster {
     /// an option that must be equal across the cluster do not share data; a cache event names the option.
     ///
     /// This method does not wait for partitions to move. Until they have, operations are forwarded to the
-    /// nodes that hold the data. Wait for [`Cache::until_ready`] before you remove another node.
+    /// nodes that hold the data. Wait for [`Cache::until_ready`] before you remove another node. Before
+    /// [`Muster::until_ready`] returns, operations may wait for discovery, and fail with [`CacheError::NotActive`].
     ///
     /// # Errors
     /// * [`CacheError::Config`] if an option is invalid or needs larger frames than the transport allows.

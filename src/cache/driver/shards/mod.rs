@@ -122,10 +122,10 @@ impl ShardState {
     /// Passes the current membership view to the node. The view is read under the shard's lock, so that an older view
     /// cannot follow a newer one.
     fn read_view(&mut self, driver: &Driver) {
-        // Read first, so that the side includes every report that precedes the end of discovery.
-        let is_discovering = driver.is_discovering();
+        // Read first, so that the view and the side include the outcome of discovery.
+        let may_start_alone = driver.may_start_alone();
         let (published, side) = driver.view_and_side();
-        let settled = published.settled && !is_discovering;
+        let settled = published.settled && !may_start_alone;
         let members: Vec<Peer> = published.view.peers().cloned().collect();
         self.node.handle_view_and_side(&members, settled, side, driver.now());
     }
