@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use super::Muster;
 use crate::driver::extension::{HandOver, Losses};
+use crate::driver::readiness::Reason;
 use crate::error::DrainTimeout;
 use crate::runtime::coop;
 use crate::runtime::timing::FOREVER;
@@ -40,7 +41,8 @@ impl Muster {
     /// hand over, and counts the unconfirmed broadcasts and publishes; call `drain` again to keep waiting.
     /// It is returned early if only caches remain and no other node can take them over. If nodes have vanished that
     /// may be across a network split, it first waits for them for up to 25 s, and then lists them as unconfirmed,
-    /// unless their addresses refuse connections. A drain that has finished fails too if it has
+    /// unless their addresses refuse connections. A node that has [started alone](Reason::StartedAlone) waits as long
+    /// for its seeds. A drain that has finished fails too if it has
     /// [lost a state](DrainTimeout::lost_states) or a [message](DrainTimeout::lost_messages).
     ///
     /// # Cancel safety
@@ -89,6 +91,8 @@ impl Muster {
         }
         let deadline = Instant::now() + timeout.min(FOREVER);
         let heal_deadline = Instant::now() + driver.node.settings().tombstone_ttl.min(FOREVER);
+        // Read once: the first peer ends this state before the caches know of that peer.
+        let started_alone = driver.majority.minority() == Some(Reason::StartedAlone);
         let mut last: Option<DrainTimeout> = None;
         loop {
             // Created before the checks, so that it sees every later `notify_waiters`.
@@ -110,7 +114,7 @@ impl Muster {
             left.requests = requests;
             left.broadcasts = driver.unfinished_before(&mut cutoff);
             // The nodes that can take the data over may only be across a split, so this may not be the last node.
-            let may_heal = !left.caches.is_empty() && !absent.is_empty();
+            let may_heal = !left.caches.is_empty() && (started_alone || !absent.is_empty());
             let is_over = is_finished(&left) && (!may_heal || heal_deadline <= Instant::now());
             if may_heal {
                 left.waiting_for.extend(absent.into_iter().map(|peer| peer.node));
@@ -144,7 +148,7 @@ impl Muster {
     /// [lost](DrainTimeout::lost_states), or if this node has data for nodes that
     /// may be across a network split. The scope has stopped in those cases too. To keep the data until the heal, call
     /// [`Muster::drain`] until it succeeds. A node that the majority has missed for 25 s counts as crashed, so the
-    /// majority's last node then succeeds, and names the discarded caches.
+    /// majority's last node then succeeds, and names the discarded caches. So does a node that has never met another.
     ///
     /// # Cancel safety
     /// If the future is dropped, the drain continues, but the scope may keep running.

@@ -156,3 +156,46 @@ async fn with_require_majority_a_replaced_minority_continues_once_all_absent_nod
     sleep(SECOND).await;
     fill(&cache, KEYS, "restarted").await;
 }
+
+// Catches: a node that has started alone taking itself for the last node, and discarding its writes at once.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_started_alone_waits_for_the_heal_before_it_stops() {
+    for heals in [true, false] {
+        let config = config().partitions(8);
+        let (network, _nodes, all) = three_nodes(&config).await;
+        add_latency(&network);
+        let lone = start_apart(&network, &["d"], &["a", "b", "c"]).await.remove(0);
+        fill(&open(&lone, &config).await, KEYS, "alone").await;
+        let stopping = tokio::spawn(async move { lone.graceful_shutdown(60 * SECOND).await });
+        sleep(10 * SECOND).await;
+        assert!(!stopping.is_finished());
+        if heals {
+            network.heal_all();
+        }
+        let report = tokio::time::timeout(20 * SECOND, stopping).await.unwrap().unwrap().unwrap();
+        assert_eq!(report.discarded_caches.is_empty(), heals);
+        if heals {
+            assert_eq!(count_readable(&all[0], KEYS, "alone").await, KEYS);
+        }
+    }
+}
+
+// Catches: a linked node that holds replicas, but takes no part in a failover until its discovery has settled.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_still_discovering_does_not_stall_a_failover() {
+    for require_majority in [false, true] {
+        let config = config().require_majority(require_majority);
+        let network = Network::new();
+        add_latency(&network);
+        let nodes = cluster(&network, ["a", "b"]).await;
+        let all = open_all(&nodes, &config).await;
+        let transport = GatedTransport::new(&network, "c").0.with_endless_discovery();
+        let newcomer = Muster::builder("rooms").transport(transport).start().await.unwrap();
+        let cache = open(&newcomer, &config).await;
+        sleep(2 * SECOND).await;
+        network.crash("b");
+        sleep(10 * SECOND).await;
+        fill(&all[0], KEYS, "after").await;
+        assert_eq!(count_readable(&cache, KEYS, "after").await, KEYS);
+    }
+}

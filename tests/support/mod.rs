@@ -247,6 +247,7 @@ pub struct GatedTransport {
     inner: MemoryTransport,
     gates: LaneGates,
     hide_discovery: bool,
+    promise_discovery: bool,
     filter: Mutex<Option<Arc<DiscoveryFilter>>>,
 }
 
@@ -257,6 +258,7 @@ impl GatedTransport {
             inner: network.node(name),
             gates: gates.clone(),
             hide_discovery: false,
+            promise_discovery: false,
             filter: Mutex::new(None),
         };
         (this, gates)
@@ -266,6 +268,12 @@ impl GatedTransport {
     pub fn without_discovery(mut self) -> Self {
         self.hide_discovery = true;
         self
+    }
+
+    /// Reports `discovery_started`, but never `discovery_settled`.
+    pub fn with_endless_discovery(mut self) -> Self {
+        self.promise_discovery = true;
+        self.without_discovery()
     }
 }
 
@@ -300,6 +308,9 @@ impl Transport for GatedTransport {
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
         if !self.hide_discovery {
             return self.inner.start(inbound).await;
+        }
+        if self.promise_discovery {
+            inbound.discovery_started();
         }
         let filter = Arc::new(DiscoveryFilter(inbound.clone()));
         *self.filter.lock().unwrap() = Some(filter.clone());
