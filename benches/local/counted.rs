@@ -68,10 +68,11 @@ pub fn instructions(case: &str, calls: u64) -> f64 {
 fn collected(case: &str, calls: u64) -> f64 {
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--tool=callgrind", "--callgrind-out-file=/dev/null"]);
-    // In the test binary, the filter keeps other tests out of the count. The bench ignores it.
+    // In the test binary, the filter keeps other tests out of the count. One thread fixes the order of the harness's
+    // allocations, whose cost would otherwise vary between runs. The bench ignores both arguments.
     valgrind
         .arg(std::env::current_exe().unwrap())
-        .arg("instructions::")
+        .args(["instructions::", "--test-threads=1"])
         .env(CASE_VAR, format!("{case} {calls}"));
     let stderr = String::from_utf8(valgrind.output().unwrap().stderr).unwrap();
     let collected = stderr.lines().find_map(|line| line.split_once("Collected : "));
