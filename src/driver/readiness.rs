@@ -203,9 +203,9 @@ struct State {
     problem: Option<Problem>,
     /// True once the node has been ready. From then on the size of the cluster no longer matters.
     started: bool,
-    /// True if the transport has promised to report the end of discovery. The node is not ready before then:
-    /// two nodes that start together could otherwise agree on a view before either has met the running
-    /// cluster.
+    /// True if the transport has promised to report the end of discovery. The node waits for that report, or with peers
+    /// for `singleton_timeout`: two nodes that start together could otherwise agree on a view before either has met the
+    /// running cluster.
     expects_discovery: bool,
     /// True until that report or the first peer. The transport may still say that this node has started alone, so the
     /// node waits beyond `singleton_timeout`. One with peers must not: they need its vote and its replicas.
@@ -228,7 +228,8 @@ impl ReadinessGate {
         }
     }
 
-    /// Keeps the node from being ready until the transport reports the end of discovery.
+    /// Keeps the node from being ready until the transport reports the end of discovery. A node with peers waits at most
+    /// `singleton_timeout`.
     pub(super) fn expect_discovery(&self) {
         let mut state = self.state.lock();
         state.expects_discovery = true;

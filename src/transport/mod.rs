@@ -204,7 +204,7 @@ pub enum TransportError {
 ///
 /// An `Endpoint` also makes the following reports. They are optional for other transports, but readiness and gap
 /// reports are less exact without them. `require_majority` needs the first two to stop a node that starts cut off.
-/// Without `discovery_settled`, joins and caches always wait for `singleton_timeout`.
+/// If neither `discovery_started` nor `discovery_settled` is reported, joins and caches wait for `singleton_timeout`.
 ///
 /// | report | when |
 /// |---|---|
