@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Muster;
+use crate::driver::Driver;
 use crate::driver::extension::{HandOver, Losses};
 use crate::driver::readiness::Reason;
 use crate::error::DrainTimeout;
@@ -42,7 +43,7 @@ impl Muster {
     /// It is returned early if only caches remain and no other node can take them over. If nodes have vanished that
     /// may be across a network split, it first waits for them for up to 25 s, and then lists them as unconfirmed,
     /// unless their addresses refuse connections. A node that has [started alone](Reason::StartedAlone) waits as long
-    /// for its seeds. A drain that has finished fails too if it has
+    /// for its seeds, but for at most half of `timeout`. A drain that has finished fails too if it has
     /// [lost a state](DrainTimeout::lost_states) or a [message](DrainTimeout::lost_messages).
     ///
     /// # Cancel safety
@@ -91,8 +92,7 @@ impl Muster {
         }
         let deadline = Instant::now() + timeout.min(FOREVER);
         let heal_deadline = Instant::now() + driver.node.settings().tombstone_ttl.min(FOREVER);
-        // Read once: the first peer ends this state before the caches know of that peer.
-        let started_alone = driver.majority.minority() == Some(Reason::StartedAlone);
+        let seed_wait = SeedWait::new(driver, timeout);
         let mut last: Option<DrainTimeout> = None;
         loop {
             // Created before the checks, so that it sees every later `notify_waiters`.
@@ -114,8 +114,10 @@ impl Muster {
             left.requests = requests;
             left.broadcasts = driver.unfinished_before(&mut cutoff);
             // The nodes that can take the data over may only be across a split, so this may not be the last node.
-            let may_heal = !left.caches.is_empty() && (started_alone || !absent.is_empty());
-            let is_over = is_finished(&left) && (!may_heal || heal_deadline <= Instant::now());
+            let may_heal = !left.caches.is_empty() && !absent.is_empty();
+            let awaits_absent = may_heal && Instant::now() < heal_deadline;
+            let awaits_seeds = !left.caches.is_empty() && seed_wait.is_running(driver);
+            let is_over = is_finished(&left) && !awaits_absent && !awaits_seeds;
             if may_heal {
                 left.waiting_for.extend(absent.into_iter().map(|peer| peer.node));
                 left.waiting_for.sort_unstable();
@@ -251,6 +253,32 @@ impl Muster {
         self.driver().begin_stop();
         self.driver().stopped().await;
     }
+}
+
+/// The time in which a draining node that has started alone may still meet a node that takes its data over.
+struct SeedWait {
+    /// `None` if the node had met another when the drain began.
+    until: Option<Instant>,
+}
+
+impl SeedWait {
+    /// Leaves half of the drain's `timeout` for the hand-over and for the requests that arrive during the wait.
+    fn new(driver: &Driver, timeout: Duration) -> Self {
+        let length = driver.node.settings().tombstone_ttl.min(timeout / 2).min(FOREVER);
+        let until = if has_started_alone(driver) { Some(Instant::now() + length) } else { None };
+        Self { until }
+    }
+
+    /// `accept_loss` ends the wait. A first peer does not, because it may not have opened its caches yet.
+    fn is_running(&self, driver: &Driver) -> bool {
+        let has_time = self.until.is_some_and(|until| Instant::now() < until);
+        // In this order, because a first peer enters the view before the node stops counting as alone.
+        has_time && (has_started_alone(driver) || driver.node.published().view.len() > 1)
+    }
+}
+
+fn has_started_alone(driver: &Driver) -> bool {
+    driver.majority.minority() == Some(Reason::StartedAlone)
 }
 
 /// Makes `result` an error with `count` in `field`, unless that is zero.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use muster_router::Muster;
 use muster_router::cache::{Cache, CacheError};
-use muster_router::transport::memory::Network;
+use muster_router::transport::memory::{Fault, Network};
 use tokio::time::sleep;
 
 use crate::cluster::*;
@@ -157,15 +157,24 @@ async fn with_require_majority_a_replaced_minority_continues_once_all_absent_nod
     fill(&cache, KEYS, "restarted").await;
 }
 
+/// Starts a cluster, and a node with data that cannot reach it. Returns the lone node last.
+async fn cluster_and_lone_node() -> (Network, Vec<Muster>, Cache, Muster) {
+    let config = config().partitions(8);
+    let (network, nodes, mut all) = three_nodes(&config).await;
+    network.rule("*", "*", Fault::Delay(Duration::from_millis(10)..Duration::from_millis(20)));
+    for other in ["a", "b", "c"] {
+        network.cut("d", other);
+    }
+    let lone = start(&network, "d").await;
+    fill(&open(&lone, &config).await, KEYS, "alone").await;
+    (network, nodes, all.remove(0), lone)
+}
+
 // Catches: a node that has started alone taking itself for the last node, and discarding its writes at once.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_started_alone_waits_for_the_heal_before_it_stops() {
     for heals in [true, false] {
-        let config = config().partitions(8);
-        let (network, _nodes, all) = three_nodes(&config).await;
-        add_latency(&network);
-        let lone = start_apart(&network, &["d"], &["a", "b", "c"]).await.remove(0);
-        fill(&open(&lone, &config).await, KEYS, "alone").await;
+        let (network, _nodes, cache, lone) = cluster_and_lone_node().await;
         let stopping = tokio::spawn(async move { lone.graceful_shutdown(60 * SECOND).await });
         sleep(10 * SECOND).await;
         assert!(!stopping.is_finished());
@@ -175,9 +184,62 @@ async fn a_node_that_started_alone_waits_for_the_heal_before_it_stops() {
         let report = tokio::time::timeout(20 * SECOND, stopping).await.unwrap().unwrap().unwrap();
         assert_eq!(report.discarded_caches.is_empty(), heals);
         if heals {
-            assert_eq!(count_readable(&all[0], KEYS, "alone").await, KEYS);
+            assert_eq!(count_readable(&cache, KEYS, "alone").await, KEYS);
         }
     }
+}
+
+// Catches: a drain that finds no taker between the first session and the caches' handshake.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_started_alone_hands_over_just_after_its_first_peer_arrives() {
+    for delay in [0, 10, 30, 100] {
+        let (network, _nodes, cache, lone) = cluster_and_lone_node().await;
+        network.heal_all();
+        lone.until(WATCHDOG, |state| state.view.len() > 1).await.unwrap();
+        sleep(Duration::from_millis(delay)).await;
+        let report = lone.graceful_shutdown(20 * SECOND).await.unwrap();
+        assert!(report.discarded_caches.is_empty(), "after {delay} ms: {report:?}");
+        assert_eq!(count_readable(&cache, KEYS, "alone").await, KEYS, "after {delay} ms");
+    }
+}
+
+// Catches: a wait for the seeds that goes on although the operator has given them up.
+#[tokio::test(start_paused = true)]
+async fn accept_loss_skips_or_ends_the_wait_of_a_node_that_started_alone() {
+    for is_draining in [false, true] {
+        let (_network, _nodes, _cache, lone) = cluster_and_lone_node().await;
+        let mut stopping = std::pin::pin!(lone.graceful_shutdown(60 * SECOND));
+        if is_draining {
+            tokio::time::timeout(5 * SECOND, &mut stopping).await.unwrap_err();
+        }
+        lone.accept_loss();
+        let report = tokio::time::timeout(SECOND, stopping).await.unwrap().unwrap();
+        assert_eq!(report.discarded_caches, ["users"]);
+    }
+}
+
+// Catches: a wait for the seeds that uses up the timeout, so that the running requests are cut off.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_started_alone_finishes_its_requests_within_a_short_timeout() {
+    let (_network, _nodes, _cache, lone) = cluster_and_lone_node().await;
+    let _slow = lone
+        .serve("slow", |_| async {
+            sleep(3 * SECOND).await;
+            "done"
+        })
+        .unwrap();
+    let caller = lone.clone();
+    let calling = tokio::spawn(async move {
+        loop {
+            if let Err(error) = caller.request("d", "slow", "", 5 * SECOND).await {
+                return error;
+            }
+        }
+    });
+    let report = lone.graceful_shutdown(10 * SECOND).await.unwrap();
+    assert_eq!(report.discarded_caches, ["users"]);
+    let error = calling.await.unwrap();
+    assert!(!error.may_have_run(), "{error}");
 }
 
 // Catches: a linked node that holds replicas, but takes no part in a failover until its discovery has settled.
