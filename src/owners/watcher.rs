@@ -311,7 +311,7 @@ async fn report_to(host: Arc<Host>, peer: Peer, route: Route) {
 async fn send_reports(host: &Host, peer: &Peer) -> bool {
     let (clock, reports) = {
         let table = host.table.lock();
-        (table.clock(host.driver.now()), table.reports())
+        (table.clock(host.driver.now()), table.reports(peer))
     };
     let mut unsent = reports.as_slice();
     // At least one message is sent, because it carries the clock even without reports.

@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::branch::{Takeover, is_outranked};
+use super::branch::{Takeover, began_apart, is_outranked};
 use crate::owners::ServiceConfig;
 use crate::owners::name::Flavor;
 use crate::owners::rules::Mutation;
@@ -97,10 +97,10 @@ impl Reports {
         let is_fork = latest.is_some_and(|latest| latest.token < past.forked_at);
         let branch = match (best_grant, latest) {
             (Some(best), _) if is_fork => Takeover::Minority.shift(best.branch),
-            (Some(best), Some(latest)) if self.takes_over(latest, best) => {
-                Takeover::Majority.shift(latest.branch)
-            }
-            (Some(best), _) => best.branch,
+            (Some(best), _) => match self.taken_over(best) {
+                Some(missing) => Takeover::Majority.shift(missing.branch),
+                None => best.branch,
+            },
             (None, Some(latest)) if is_fork => Takeover::EmptyMinority.shift(latest.branch),
             (None, Some(latest)) => Takeover::Majority.shift(latest.branch),
             (None, None) => past.first_branch.unwrap_or(token),
@@ -115,8 +115,12 @@ impl Reports {
         Choice { grant: Grant { token, branch, origin, owner }, kind, source, rivals }
     }
 
+    fn grants(&self) -> impl Iterator<Item = &Grant> {
+        self.0.iter().filter_map(|report| report.latest.as_ref())
+    }
+
     fn latest(&self) -> Option<&Grant> {
-        self.0.iter().filter_map(|report| report.latest.as_ref()).max()
+        self.grants().max()
     }
 
     /// Returns the states that the nodes have, each as the grant under which it is kept and its kind.
@@ -128,15 +132,23 @@ impl Reports {
         self.states().filter(|(_, kind)| matches!(kind, Kind::HandedOver | Kind::Partial))
     }
 
-    /// Returns `true` if the state kept under `grant` has all changes: no later owner is known, and no node has a state
-    /// that has diverged from it.
+    /// Returns `true` if the state kept under `grant` has all changes: no later or better-ranked owner is known, and no
+    /// node has a state that has diverged from it.
     fn is_intact(&self, grant: &Grant) -> bool {
-        self.latest() == Some(grant) && self.rivals_of(grant).next().is_none()
+        self.latest() == Some(grant)
+            && self.taken_over(grant).is_none()
+            && self.rivals_of(grant).next().is_none()
     }
 
-    /// Returns `true` if the state of `latest` is out of reach, and would win over `best` when it returns.
-    fn takes_over(&self, latest: &Grant, best: &Grant) -> bool {
-        is_outranked(best.branch, latest.branch) && self.states().all(|(kept, _)| kept.token != latest.token)
+    /// Returns the grant whose state is out of reach, and would win over `best` when it returns. That is the latest
+    /// grant, or one of another cluster, which the latest does not succeed.
+    fn taken_over(&self, best: &Grant) -> Option<&Grant> {
+        let latest = self.latest()?;
+        self.grants()
+            .filter(|grant| *grant == latest || began_apart(grant.branch, latest.branch))
+            .filter(|grant| is_outranked(best.branch, grant.branch))
+            .filter(|grant| self.states().all(|(kept, _)| kept.token != grant.token))
+            .min_by_key(|grant| grant.branch)
     }
 
     fn rivals_of(&self, grant: &Grant) -> impl Iterator<Item = &Grant> {

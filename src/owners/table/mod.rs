@@ -260,10 +260,10 @@ impl Table {
         Some(latest.owner.clone())
     }
 
-    /// Returns a report on each partition of which this node knows a grant.
-    pub(super) fn reports(&self) -> Vec<(u32, Report)> {
+    /// Returns a report for `member` on each partition of which this node knows a grant.
+    pub(super) fn reports(&self, member: &Peer) -> Vec<(u32, Report)> {
         let known = self.slots.iter().filter(|(_, slot)| slot.latest().is_some());
-        known.map(|(partition, slot)| (*partition, slot.introduction())).collect()
+        known.map(|(partition, slot)| (*partition, slot.introduction(member))).collect()
     }
 
     /// Returns the bytes of the released state with this token.

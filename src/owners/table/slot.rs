@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::branch::{Takeover, is_outranked};
+use super::branch::{Takeover, began_apart, is_outranked};
 use crate::owners::Inherited;
 use crate::owners::name::Flavor;
 use crate::owners::wire::{Answer, CHUNK_LEN, Grant, Kind, Receipt, Report};
+use crate::types::Peer;
 
 /// States that another node has taken from this one, and for which no owner has given a receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +44,7 @@ enum Phase {
     Owning {
         grant: Grant,
         must_yield: bool,
-        /// True if another node has a state of the partition too.
+        /// True if another node has or has had a state of the partition too.
         is_contested: bool,
         /// The branch under which the state is parked. It differs from the grant's after a [fork](Slot::fork).
         branch: u64,
@@ -82,6 +83,9 @@ pub(super) struct Slot {
     phase: Phase,
     /// The grant with the highest token that this node knows of.
     latest: Option<Grant>,
+    /// A grant of another cluster that outranks `latest`, until a claim has weighed it. Its owner may have gone, and
+    /// then no state shows that it has existed.
+    outranking: Option<Grant>,
     /// The latest grant from a claim that has had this node's report.
     announced: Option<Grant>,
     parked: Option<Parked>,
@@ -126,19 +130,26 @@ impl Slot {
         self.is_closed
     }
 
-    /// Returns what this node tells a claimant: the latest known grant, and the state that it has.
+    /// Returns what this node tells a claimant: the state that it has, and the latest known grant or another owner's
+    /// that outranks it.
     pub(super) fn report(&self) -> Report {
         let kept = match self.owned_grant() {
             Some(grant) => Some((grant.clone(), Kind::HandedOver)),
             None => self.parked.as_ref().map(|parked| (parked.grant.clone(), parked.kind)),
         };
-        Report { latest: self.latest.clone(), kept }
+        let is_kept = |grant: &Grant| kept.as_ref().is_some_and(|(kept, _)| kept.token == grant.token);
+        let outranking = self.outranking.as_ref().filter(|grant| !is_kept(grant));
+        Report { latest: outranking.or(self.latest.as_ref()).cloned(), kept }
     }
 
     /// Returns what this node tells a new member. Leaving actors count as a state, so that an owner who has acquired
     /// without this node claims again, and then gets them.
-    pub(super) fn introduction(&self) -> Report {
+    pub(super) fn introduction(&self, member: &Peer) -> Report {
         let mut report = self.report();
+        // A node that has only been alone must learn of this side's grant, to rank its own behind that.
+        if self.outranking.as_ref().is_some_and(|grant| grant.owner == *member) {
+            report.latest = self.latest.clone();
+        }
         if report.kept.is_none() && self.has_leaving() {
             report.kept = self.announced.clone().map(|grant| (grant, Kind::HandedOver));
         }
@@ -200,12 +211,19 @@ impl Slot {
         self.latest = self.latest.take().max(grant);
     }
 
-    /// Handles the [introduction](Self::introduction) of a new member. If that has a state too, only a new claim can
-    /// choose between the two.
+    /// Handles the [introduction](Self::introduction) of a new member. If that has a state too, or knows of an
+    /// outranking one, only a new claim can choose between the two.
     pub(super) fn handle_introduction(&mut self, report: Report) {
+        if let (Some(known), Some(reported)) = (&self.latest, &report.latest) {
+            let earlier = known.min(reported);
+            let later = known.max(reported);
+            if began_apart(earlier.branch, later.branch) && earlier.branch < later.branch {
+                self.outranking = Some(earlier.clone());
+            }
+        }
         self.learn(report.latest);
         if let Phase::Owning { grant, must_yield, is_contested, .. } = &mut self.phase
-            && report.kept.is_some_and(|(kept, _)| kept != *grant)
+            && (self.outranking.is_some() || report.kept.is_some_and(|(kept, _)| kept != *grant))
         {
             *must_yield = true;
             *is_contested = true;
@@ -246,6 +264,7 @@ impl Slot {
             && *branch < rival.branch
         {
             *branch = Takeover::EmptyMinority.shift(rival.branch);
+            self.outranking = Some(rival.clone());
         }
     }
 
@@ -303,6 +322,7 @@ impl Slot {
     }
 
     fn learn_from_claim(&mut self, grant: Grant) {
+        self.outranking = None;
         self.announced = self.announced.take().max(Some(grant.clone()));
         self.learn(Some(grant));
     }
@@ -393,5 +413,50 @@ impl Slot {
         } else {
             self.leaving.remove(&token);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Incarnation, NodeId};
+
+    /// The branches of two clusters that have begun a second apart.
+    const OLDER: u64 = 1_000_000;
+    const YOUNGER: u64 = 2_000_000;
+
+    fn grant(owner: &str, token: u64, branch: u64) -> Grant {
+        let owner = Peer::new(NodeId::new(owner).unwrap(), Incarnation::MIN);
+        Grant { token, branch, origin: token, owner }
+    }
+
+    fn without_state(grant: &Grant) -> Report {
+        Report { latest: Some(grant.clone()), kept: None }
+    }
+
+    // Catches: an older lone node that only gets its own grant back, and so wins over the cluster.
+    #[test]
+    fn a_member_learns_of_this_sides_grant_although_its_own_has_arrived_first() {
+        let ours = grant("c", 4_000_000, YOUNGER);
+        for theirs in [grant("lone", 3_000_000, OLDER), grant("lone", 5_000_000, YOUNGER + OLDER)] {
+            let mut slot = Slot::default();
+            slot.handle_introduction(without_state(&ours));
+            slot.handle_introduction(without_state(&theirs));
+            assert_eq!(slot.introduction(&theirs.owner).latest.as_ref(), Some(&ours));
+        }
+    }
+
+    // Catches: an older lone node that keeps its partition as intact, because the cluster's owner has crashed.
+    #[test]
+    fn an_owner_that_is_ranked_behind_a_missing_one_yields_and_reports_it() {
+        let own = grant("lone", 5_000_000, OLDER);
+        let missing = grant("c", 4_000_000, YOUNGER);
+        let mut slot = Slot::default();
+        slot.park(&own, Inherited::First);
+        slot.acquire(false).unwrap();
+        slot.rank_behind(&missing, 6_000_000);
+        slot.handle_introduction(without_state(&missing));
+        assert!(slot.must_yield());
+        assert_eq!(slot.report().latest, Some(missing));
     }
 }

@@ -3,6 +3,7 @@
 mod closing;
 mod failing_nodes;
 mod moves;
+mod newcomers;
 mod scale;
 
 use std::collections::BTreeMap;
