@@ -97,6 +97,7 @@ pub mod internals {
     //! [`driver/out.rs`]: ../../../src/muster_router/driver/out.rs.html
     //! [`majority/mod.rs`]: ../../../src/muster_router/majority/mod.rs.html
     //! [`majority/voters.rs`]: ../../../src/muster_router/majority/voters.rs.html
+    //! [`node/broadcasts.rs`]: ../../../src/muster_router/node/broadcasts.rs.html
     //! [`node/claims.rs`]: ../../../src/muster_router/node/claims.rs.html
     //! [`node/coordinator.rs`]: ../../../src/muster_router/node/coordinator.rs.html
     //! [`node/mod.rs`]: ../../../src/muster_router/node/mod.rs.html

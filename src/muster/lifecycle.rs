@@ -140,7 +140,8 @@ impl Muster {
     /// Drains this node and then stops the scope. Call it when the process is asked to terminate.
     ///
     /// Unlike [`Muster::drain`], this succeeds on the last node of a cluster; the report names the caches whose
-    /// data ended with it. Choose a `timeout` below the time after which the process is killed.
+    /// data ended with it. The [shutdown](Muster::shutdown) can take another second after `timeout`, so leave that
+    /// much before the process is killed.
     ///
     /// After the drain, the node refuses further [requests](crate::requests) as not run, and lets the accepted ones
     /// finish.
