@@ -30,6 +30,8 @@
 //!    voters have restarted: the restarted node has forgotten its promises, and may have formed a majority with
 //!    another.
 //! 6. **A minority that has been replaced continues**, if that is allowed; see [`Replacement`] and [`Mandate`].
+//! 7. **The majority of an older cluster needs none of a younger one** that has formed apart. A cluster dates from the
+//!    start of its oldest voter. Rule 4 comes first if both have dropped voters, and the younger has the later term.
 //!
 //! Rule 6, `accept_loss` and the restart of all missing voters assume that no majority runs elsewhere. Apart from them,
 //! two sides that have each received their own members' messages are never both the majority.
@@ -380,6 +382,16 @@ impl StableView {
         ballot.voters.term() > self.voters.term()
     }
 
+    /// Returns `true` if `ballot` has a later term only because it comes from a younger cluster. A later term of this
+    /// cluster cannot exist while a majority of the voters is in the first one. Beyond that term, this side could be a
+    /// minority that has continued, and the ballot that of its majority.
+    fn is_behind_younger_cluster(&self, ballot: &Ballot) -> bool {
+        let is_in_first_term = |peer: &Peer| *peer == self.me || self.statements.has_term(peer, 1);
+        self.voters.term() == 1
+            && self.is_behind(ballot)
+            && self.voters.prevail_over(&ballot.voters, is_in_first_term)
+    }
+
     fn is_member(&self, peer: &Peer) -> bool {
         self.seen.members.contains_key(peer)
     }
@@ -522,6 +534,10 @@ impl StableView {
         now: Duration,
     ) {
         let newly_missed = self.statements.record(from, &departures, ballot.as_ref());
+        // Before the ended nodes lose their votes, which could make an outdated node a majority of the rest.
+        if let Some(ballot) = ballot.as_ref().filter(|ballot| self.is_behind_younger_cluster(ballot)) {
+            self.voters.move_to(ballot.voters.term());
+        }
         let is_outdated = older::has_given_up(&departures, &self.me);
         for peers in [&mut departures.absent, &mut departures.ended, &mut departures.given_up] {
             peers.retain(|peer| !self.is_member(peer));
@@ -588,6 +604,7 @@ impl StableView {
         self.is_healing = !self.seen.is_agreed && (self.is_healing || !had_majority);
         self.older_voters.admit(&self.seen, &mut self.voters, &self.absences);
         self.remove_ended();
+        self.voters.remove_younger(&self.members.peers);
         if self.voters.term() == 0 {
             self.follow_members();
         }

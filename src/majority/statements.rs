@@ -54,6 +54,11 @@ impl Statements {
         self.ballot(peer).is_some()
     }
 
+    /// Returns `true` if the last ballot of `peer` has this term.
+    pub(super) fn has_term(&self, peer: &Peer, term: u64) -> bool {
+        self.ballot(peer).is_some_and(|ballot| ballot.term == term)
+    }
+
     fn ballot(&self, peer: &Peer) -> Option<LastBallot> {
         self.statements.get(peer)?.ballot
     }
@@ -69,8 +74,8 @@ impl Statements {
     /// Returns `true` if the last ballot of `peer` has the term of `proposal`, and has the proposed members as one of
     /// its sets of voters.
     pub(super) fn lists(&self, peer: &Peer, proposal: Proposal) -> bool {
-        let has_term = self.ballot(peer).is_some_and(|ballot| ballot.term == proposal.term);
-        has_term && self.statements.get(peer).is_some_and(|statement| statement.promised.contains(&proposal))
+        self.has_term(peer, proposal.term)
+            && self.statements.get(peer).is_some_and(|statement| statement.promised.contains(&proposal))
     }
 
     /// Returns `true` if the agreement of `peer` on a view counts as its promise to accept those members as the voters

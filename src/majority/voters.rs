@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::message::Proposal;
-use crate::types::Peer;
+use crate::types::{Incarnation, Peer};
 
 /// The most sets that a node keeps. Each change of the members that is never confirmed adds one.
 const MAX_SETS: usize = 64;
@@ -107,6 +107,22 @@ impl Voters {
         self.sets.iter().find_map(|set| set.shortfall(set.peers.intersection(chosen)))
     }
 
+    /// Returns `true` if `other` belongs to a younger cluster, and the nodes that `is_chosen` selects are a majority of
+    /// this one. Sets of the younger cluster that have already been merged do not count.
+    pub(super) fn prevail_over(&self, other: &Self, is_chosen: impl Fn(&Peer) -> bool) -> bool {
+        let Some(oldest) = self.oldest(|_| true) else { return false };
+        let has_majority =
+            |set: &VoterSet| set.shortfall(set.peers.iter().filter(|peer| is_chosen(peer))).is_none();
+        other.oldest(|_| true).is_some_and(|theirs| oldest.predates(theirs))
+            && self.sets.iter().all(|set| oldest.predates(set) || has_majority(set))
+    }
+
+    /// Returns the installed set with the oldest node, of those that `is_chosen` selects.
+    fn oldest(&self, is_chosen: impl Fn(&VoterSet) -> bool) -> Option<&VoterSet> {
+        let chosen = self.sets.iter().filter(|set| set.is_installed && is_chosen(set));
+        chosen.min_by_key(|set| set.first_start())
+    }
+
     /// Returns the lowest term in which `peers` would succeed all other sets.
     pub(super) fn next_term(&self, peers: &BTreeSet<Peer>) -> u64 {
         let mut next = self.term.saturating_add(TERM_STEP);
@@ -153,13 +169,40 @@ impl Voters {
             self.sets.retain(|set| set.term > theirs.term);
         }
         for set in theirs.sets.into_iter().take(MAX_SETS) {
+            let is_drop = set.term > theirs.term;
             // A proposed drop that includes this node cannot be installed without this node's own vote. Adopting
             // the set without that vote would pass it on, and only block other nodes.
-            let needs_own_vote = set.term > theirs.term && set.peers.contains(me);
-            if !needs_own_vote {
+            let needs_own_vote = is_drop && set.peers.contains(me);
+            let is_younger_drop = is_drop && self.oldest(|_| true).is_some_and(|own| own.predates(&set));
+            if !needs_own_vote && !is_younger_drop {
                 self.add(set);
             }
         }
+    }
+
+    /// Moves these voters and their promises to the later `term` of another cluster, so that a merge keeps them.
+    pub(super) fn move_to(&mut self, term: u64) {
+        let increase = term.saturating_sub(self.term);
+        self.term += increase;
+        for set in &mut self.sets {
+            set.term = set.term.saturating_add(increase);
+        }
+    }
+
+    /// Removes the sets that a younger cluster has installed or promised, if they lack a majority among `members` and
+    /// an older cluster's set has one.
+    pub(super) fn remove_younger(&mut self, members: &BTreeSet<Peer>) {
+        if self.sets.len() < 2 {
+            return;
+        }
+        let has_majority = |set: &VoterSet| set.shortfall(set.peers.intersection(members)).is_none();
+        let Some(oldest) = self.oldest(has_majority).cloned() else { return };
+        let must_go = |set: &VoterSet| !has_majority(set) && set.yields_to(&oldest, members);
+        if self.sets.iter().any(|set| set.is_installed && must_go(set)) {
+            // The drops that the younger cluster has promised end with its voters.
+            self.sets.retain(|set| set.is_installed || !oldest.predates(set));
+        }
+        self.sets.retain(|set| !must_go(set));
     }
 
     /// Adds `peer` to the installed sets without a vote, because a node of an older release has named it as a voter.
@@ -203,6 +246,22 @@ impl VoterSet {
         let needed = if wins_ties { self.peers.len().div_ceil(2) } else { self.peers.len() / 2 + 1 };
         let present = chosen.take(needed).count();
         if present < needed { Some(Shortfall { present, needed }) } else { None }
+    }
+
+    fn first_start(&self) -> Option<Incarnation> {
+        self.peers.iter().map(|peer| peer.incarnation).min()
+    }
+
+    /// Returns `true` if `other` has none of these nodes, and only younger ones than the oldest of them.
+    fn predates(&self, other: &VoterSet) -> bool {
+        self.peers.is_disjoint(&other.peers) && self.first_start() < other.first_start()
+    }
+
+    /// Returns `true` if this set neither succeeds the installed set `older` nor belongs to an older cluster. A
+    /// successor in the same term has all of that set's nodes that still run, such as the `members`.
+    fn yields_to(&self, older: &VoterSet, members: &BTreeSet<Peer>) -> bool {
+        let lacks_member = older.peers.intersection(members).any(|peer| !self.peers.contains(peer));
+        self.term == older.term && lacks_member && older.first_start() <= self.first_start()
     }
 
     /// Returns `true` if `other` adds no requirement to this set. Within a term the voters only grow, so an installed

@@ -48,6 +48,31 @@ async fn the_older_of_two_clusters_wins_and_adopts_the_others_keys() {
     }
 }
 
+// Catches: a healthy cluster that loses its majority, because it has met only the minority of a younger one.
+#[tokio::test(start_paused = true)]
+async fn the_older_cluster_keeps_serving_when_it_meets_the_minority_of_a_younger_one() {
+    for require_majority in [false, true] {
+        let config = config().partitions(8).require_majority(require_majority);
+        let (network, mut nodes, mut all) = three_nodes(&config).await;
+        add_latency(&network);
+        nodes.extend(start_apart(&network, &["d", "e"], &["a", "b", "c"]).await);
+        sleep(10 * SECOND).await;
+        all.extend(open_all(&nodes[3..], &config).await);
+        fill(&all[3], 2 * KEYS, "younger").await;
+        fill(&all[0], KEYS, "older").await;
+        network.crash("d");
+        remove_node("d", &mut nodes, &mut all);
+        sleep(5 * SECOND).await;
+        heal(&network, &nodes, &all).await;
+        for (node, cache) in nodes.iter().zip(&all) {
+            assert!(node.health().majority.ok, "{}", node.health().majority);
+            assert_eq!(count_readable(cache, KEYS, "older").await, KEYS);
+            assert_eq!(count_readable(cache, 2 * KEYS, "younger").await, KEYS);
+        }
+        fill(&all[0], 2 * KEYS, "healed").await;
+    }
+}
+
 // Catches: a minority that outranks its own majority along with the younger cluster, or keeps that cluster out forever.
 #[tokio::test(start_paused = true)]
 async fn the_older_majority_wins_after_its_minority_has_met_the_younger_cluster() {

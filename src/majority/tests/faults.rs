@@ -236,6 +236,27 @@ fn crashes_and_rollouts_under_new_names_never_end_the_majority() {
     }
 }
 
+// Catches: a crash in a younger cluster, before or during the meeting, that ends the older one's majority.
+#[test]
+fn a_younger_cluster_never_ends_the_majority_of_an_older_one() {
+    for seed in seeds() {
+        let mut run = Run::new(3, Voting::Ballots, false, seed);
+        let mut younger = vec!['a', 'c', 'x'];
+        run.model.found("acx", true);
+        run.model.settle();
+        let mut faults = vec![Fault::WaitForGrace, Fault::Split(String::new())];
+        for _ in 0..2 {
+            faults.push(Fault::Crash(younger.swap_remove(run.model.below(younger.len()))));
+        }
+        while !faults.is_empty() {
+            let fault = faults.swap_remove(run.model.below(faults.len()));
+            run.inject(fault);
+        }
+        run.model.settle();
+        run.assert_all_are_the_majority(seed);
+    }
+}
+
 // Catches: a startup probe that waits for a vote which never comes.
 #[test]
 fn no_node_awaits_its_vote_once_its_side_has_settled() {

@@ -11,7 +11,8 @@ use crate::types::Incarnation;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Runs `script` on a new cluster, and lets it settle after each word: `-a` crashes a node, `~a` drains it, `+a` starts
-/// it, `!a` starts it on the side that is cut off, `|ab` cuts nodes off, `/ab` cuts a link, `|` heals, and a number waits for seconds.
+/// it, `!a` starts it on the side that is cut off, `*ab` starts a second cluster there, `|ab` cuts nodes off, `/ab`
+/// cuts a link, `|` heals, and a number waits for seconds.
 fn after(names: &str, script: &str) -> Model {
     play(Model::new(names, Voting::Ballots, true, 1), script)
 }
@@ -24,6 +25,7 @@ fn play(mut model: Model, script: &str) -> Model {
             ("~", _) => model.drain(name),
             ("+", _) => model.start(name, false),
             ("!", _) => model.start(name, true),
+            ("*", names) => model.found(names, true),
             ("|", names) => model.split(names),
             ("/", ends) => model.cut(ends.chars().next().unwrap(), name),
             _ => model.wait(SECOND * word.parse().unwrap()),
@@ -127,6 +129,38 @@ fn nodes_that_join_a_minority_count_only_after_a_minute_at_its_former_size() {
     assert_eq!(model.majority(), "xyz");
     assert!(model.stable('z').is_provisional());
     assert!(!play(model, "3600").stable('z').is_provisional());
+}
+
+// Catches: a healthy cluster that needs a majority of a younger one, of which it has met only a minority.
+#[test]
+fn the_majority_of_an_older_cluster_needs_none_of_a_younger_one() {
+    // A wait after a crash begins a later term. In the last script, the minority arrives in two steps.
+    let younger_minorities = ["*xy -x", "*wxy -w 25 -x", "*tuvwxy -t 25 -u -v -w", "*uvwxy -u -v -w |x"];
+    for (seed, younger) in (1..=20).zip(younger_minorities.iter().cycle()) {
+        for older in ["", "-a", "-a 25 +a"] {
+            let script = format!("{older} {younger} |");
+            let model = play(Model::new("abc", Voting::Ballots, false, seed), &script);
+            assert_eq!(model.majority().len(), model.running().len(), "seed {seed}: {script}");
+            assert!(!model.stable('y').awaits_own_vote(), "seed {seed}: {script}");
+        }
+    }
+}
+
+// Catches: a minority that becomes a majority together with a younger cluster, while its own majority may be running.
+#[test]
+fn the_minority_of_an_older_cluster_gains_nothing_from_a_younger_one() {
+    assert_eq!(after("abc", "*xy -a -b |").majority(), "");
+}
+
+// Catches: a minority that has continued and passes for an older cluster, so that its majority comes to depend on it.
+#[test]
+fn a_minority_that_has_continued_adopts_the_voters_of_its_majority() {
+    let mut model = after("abc", "|a 25");
+    model.accept_loss('a');
+    model.split("");
+    model.cut('a', 'b');
+    model.settle();
+    assert_eq!(model.majority(), "bc");
 }
 
 // Catches: a minority that waits for the size which the cluster had only during a rollout.

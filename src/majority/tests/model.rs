@@ -77,14 +77,20 @@ impl Model {
             now: Duration::ZERO,
             random: SplitMix64::seed_from_u64(seed),
         };
-        for name in names.chars() {
-            model.start(name, false);
-        }
-        for node in &mut model.nodes {
-            node.has_met = true;
-        }
+        model.found(names, false);
         model.settle();
         model
+    }
+
+    /// Starts nodes that form a cluster of their own on this side.
+    pub(super) fn found(&mut self, names: &str, side: bool) {
+        let first = self.nodes.len();
+        for name in names.chars() {
+            self.start(name, side);
+        }
+        for node in &mut self.nodes[first..] {
+            node.has_met = true;
+        }
     }
 
     pub(super) fn below(&mut self, limit: usize) -> usize {

@@ -5,10 +5,14 @@ use super::*;
 const CLUSTER: [&str; 3] = ["a", "b", "c"];
 const PARTITIONS: u32 = 8;
 
+fn keys() -> Vec<String> {
+    (0..24).map(|number| format!("room:{number}")).collect()
+}
+
 /// Starts the cluster, and `newcomers` apart from it. Returns the keys, each of which has the state `[1]` in the cluster.
 async fn with_newcomers(newcomers: &[&'static str]) -> (World, Vec<String>) {
     let mut world = World::new(config(PARTITIONS), &CLUSTER).await;
-    let keys: Vec<String> = (0..24).map(|number| format!("room:{number}")).collect();
+    let keys = keys();
     push_to_all(&world.node("a"), &keys, 1).await;
     for name in newcomers {
         for other in CLUSTER {
@@ -106,6 +110,32 @@ async fn the_older_majority_wins_after_its_minority_has_met_the_newcomers() {
         for key in &kept {
             let state = list(&world.node("a"), key).call(Command::Get).await;
             assert_eq!(state, Ok(vec![1, 2]), "{newcomers:?}: {key}");
+        }
+    }
+}
+
+// Catches: a healthy cluster that stops its actors, because it has met only the minority of a younger one.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn the_minority_of_a_younger_cluster_does_not_stop_the_older_one() {
+    let mut world = World::new(config(PARTITIONS).require_majority(true), &CLUSTER).await;
+    let keys = keys();
+    push_to_all(&world.node("a"), &keys, 1).await;
+    for other in CLUSTER {
+        world.network.cut("d", other);
+        world.network.cut("e", other);
+    }
+    world.join("d").await;
+    world.join("e").await;
+    sleep(5 * SECOND).await;
+    world.network.crash("d");
+    sleep(5 * SECOND).await;
+    world.network.heal_all();
+    sleep(10 * SECOND).await;
+    for name in ["a", "e"] {
+        assert!(world.node(name).health().majority.ok, "{name}");
+        for key in &keys {
+            assert_eq!(list(&world.node(name), key).call(Command::Get).await, Ok(vec![1]), "{key}");
         }
     }
 }
