@@ -5,7 +5,7 @@
 //! A node that has only been alone moves its lines behind those of the first cluster that it meets.
 
 /// The largest difference between two branches that counts as the result of takeovers: 16 of the largest shift.
-const MAX_SHIFTS: u64 = 4096;
+const MAX_DISTANCE: u64 = 4096;
 
 /// An event after which another line of owners may exist.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ impl Takeover {
 
 /// Returns `true` if the two lines have no common past, because their clusters have formed apart.
 pub(super) fn began_apart(branch: u64, other: u64) -> bool {
-    branch.abs_diff(other) > MAX_SHIFTS
+    branch.abs_diff(other) > MAX_DISTANCE
 }
 
 /// Returns `true` if `branch` is too far behind `other` to continue its state: one of the two lines has begun empty.

@@ -141,14 +141,15 @@ impl Reports {
     }
 
     /// Returns the grant whose state is out of reach, and would win over `best` when it returns. That is the latest
-    /// grant, or one of another cluster, which the latest does not succeed.
+    /// grant, or one of another cluster, which the latest does not succeed. A minority of that cluster reports it with
+    /// a worse rank, which then counts.
     fn taken_over(&self, best: &Grant) -> Option<&Grant> {
         let latest = self.latest()?;
         self.grants()
             .filter(|grant| *grant == latest || began_apart(grant.branch, latest.branch))
             .filter(|grant| is_outranked(best.branch, grant.branch))
             .filter(|grant| self.states().all(|(kept, _)| kept.token != grant.token))
-            .min_by_key(|grant| grant.branch)
+            .max_by_key(|grant| grant.branch)
     }
 
     fn rivals_of(&self, grant: &Grant) -> impl Iterator<Item = &Grant> {

@@ -635,7 +635,7 @@ impl Table {
         if demand && !is_wanted_here {
             slot.request_release();
         }
-        slot.answer_claim(self.clock.read(now))
+        slot.answer_claim(self.clock.read(now), self.fork.is_some())
     }
 
     /// Returns a chunk of the released state with this token.

@@ -83,8 +83,8 @@ pub(super) struct Slot {
     phase: Phase,
     /// The grant with the highest token that this node knows of.
     latest: Option<Grant>,
-    /// A grant of another cluster that outranks `latest`, until a claim has weighed it. Its owner may have gone, and
-    /// then no state shows that it has existed.
+    /// The better-ranked of two clusters' grants, until a claim has weighed it. Its owner may have gone, and then no
+    /// state shows that it has existed.
     outranking: Option<Grant>,
     /// The latest grant from a claim that has had this node's report.
     announced: Option<Grant>,
@@ -137,9 +137,24 @@ impl Slot {
             Some(grant) => Some((grant.clone(), Kind::HandedOver)),
             None => self.parked.as_ref().map(|parked| (parked.grant.clone(), parked.kind)),
         };
-        let is_kept = |grant: &Grant| kept.as_ref().is_some_and(|(kept, _)| kept.token == grant.token);
-        let outranking = self.outranking.as_ref().filter(|grant| !is_kept(grant));
-        Report { latest: outranking.or(self.latest.as_ref()).cloned(), kept }
+        Report { latest: self.outranking.as_ref().or(self.latest.as_ref()).cloned(), kept }
+    }
+
+    /// Returns the report of a node whose side is a minority of its former cluster. A claimant from another cluster
+    /// cannot know that, so the outranking grant gets the rank of a minority's takeover.
+    fn report_of_minority(&self) -> Report {
+        let mut report = self.report();
+        if self.outranking.is_some()
+            && let Some(grant) = &mut report.latest
+        {
+            grant.branch = Takeover::EmptyMinority.shift(grant.branch);
+        }
+        report
+    }
+
+    /// Returns the grant under which this node owns the partition, or has parked its state.
+    fn kept_grant(&self) -> Option<&Grant> {
+        self.owned_grant().or(self.parked.as_ref().map(|parked| &parked.grant))
     }
 
     /// Returns what this node tells a new member. Leaving actors count as a state, so that an owner who has acquired
@@ -214,11 +229,12 @@ impl Slot {
     /// Handles the [introduction](Self::introduction) of a new member. If that has a state too, or knows of an
     /// outranking one, only a new claim can choose between the two.
     pub(super) fn handle_introduction(&mut self, report: Report) {
-        if let (Some(known), Some(reported)) = (&self.latest, &report.latest) {
-            let earlier = known.min(reported);
-            let later = known.max(reported);
-            if began_apart(earlier.branch, later.branch) && earlier.branch < later.branch {
-                self.outranking = Some(earlier.clone());
+        if let (Some(known), Some(reported)) = (&self.latest, &report.latest)
+            && began_apart(known.branch, reported.branch)
+        {
+            let older = if known.branch < reported.branch { known } else { reported };
+            if self.kept_grant().is_none_or(|kept| kept.token != older.token) {
+                self.outranking = Some(older.clone());
             }
         }
         self.learn(report.latest);
@@ -255,11 +271,7 @@ impl Slot {
     /// Ranks this node's state behind the line of `rival`, as that of a minority which has started empty, if its
     /// token is below `joined_at`.
     pub(super) fn rank_behind(&mut self, rival: &Grant, joined_at: u64) {
-        let grant = match &self.phase {
-            Phase::Owning { grant, .. } => Some(grant),
-            Phase::Idle | Phase::Claiming => self.parked.as_ref().map(|parked| &parked.grant),
-        };
-        if grant.is_some_and(|grant| grant.token < joined_at)
+        if self.kept_grant().is_some_and(|grant| grant.token < joined_at)
             && let Some(branch) = self.branch_mut()
             && *branch < rival.branch
         {
@@ -283,8 +295,9 @@ impl Slot {
     }
 
     /// Answers a claim that this node supports. `clock` is this node's clock reading.
-    pub(super) fn answer_claim(&self, clock: u64) -> Answer {
+    pub(super) fn answer_claim(&self, clock: u64, is_forked: bool) -> Answer {
         match self.phase {
+            Phase::Idle if is_forked => Answer::Free { clock, report: self.report_of_minority() },
             Phase::Idle => Answer::Free { clock, report: self.report() },
             Phase::Claiming => Answer::Refused,
             Phase::Owning { .. } => Answer::Owned,

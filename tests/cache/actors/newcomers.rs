@@ -114,6 +114,40 @@ async fn the_older_majority_wins_after_its_minority_has_met_the_newcomers() {
     }
 }
 
+// Catches: a minority that adopts a younger cluster's voters, whose claims then rank as those of its own majority.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn the_older_majority_wins_after_its_minority_has_joined_newcomers_with_a_later_term() {
+    for has_later_grants in [false, true] {
+        let (mut world, keys) = with_newcomers(&["d", "e", "f"]).await;
+        world.network.crash("f");
+        sleep(15 * SECOND).await;
+        if has_later_grants {
+            for other in ["d", "e"] {
+                world.network.cut("g", other);
+            }
+            world.join("g").await;
+            sleep(5 * SECOND).await;
+        }
+        let kept: Vec<String> = keys.into_iter().filter(|key| world.place_of(key) != "c").collect();
+        for other in ["a", "b", "g"] {
+            world.network.cut("c", other);
+        }
+        sleep(SECOND).await;
+        world.network.heal("c", "d");
+        world.network.heal("c", "e");
+        sleep(20 * SECOND).await;
+        push_to_all(&world.node("c"), &kept, 3).await;
+        push_to_all(&world.node("a"), &kept, 2).await;
+        world.network.heal_all();
+        sleep(20 * SECOND).await;
+        for key in &kept {
+            let state = list(&world.node("a"), key).call(Command::Get).await;
+            assert_eq!(state, Ok(vec![1, 2]), "later grants: {has_later_grants}, {key}");
+        }
+    }
+}
+
 // Catches: a healthy cluster that stops its actors, because it has met only the minority of a younger one.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
