@@ -86,6 +86,7 @@ use message::{Proposal, Vote};
 use older::OlderVoters;
 use replacement::{PRESUMED_DEAD_AFTER, Replacement};
 use statements::Statements;
+use voters::FIRST_TERM;
 pub(crate) use voters::{Shortfall, Voters};
 
 /// The number of most recently ended nodes that every `Departures` message names.
@@ -386,8 +387,8 @@ impl StableView {
     /// cluster cannot exist while a majority of the voters is in the first one. Beyond that term, this side could be a
     /// minority that has continued, and the ballot that of its majority.
     fn is_behind_younger_cluster(&self, ballot: &Ballot) -> bool {
-        let is_in_first_term = |peer: &Peer| *peer == self.me || self.statements.has_term(peer, 1);
-        self.voters.term() == 1
+        let is_in_first_term = |peer: &Peer| *peer == self.me || self.statements.has_term(peer, FIRST_TERM);
+        self.voters.term() == FIRST_TERM
             && self.is_behind(ballot)
             && self.voters.prevail_over(&ballot.voters, is_in_first_term)
     }
@@ -663,7 +664,7 @@ impl StableView {
         let has_lost_company = self.has_company && !absent.is_empty();
         if has_lost_company {
             // Losing a peer with which this node has agreed begins term 1, so the voters stop following the members.
-            return self.voters.install(self.voters.all().into_iter().cloned().collect(), 1);
+            return self.voters.install(self.voters.all().into_iter().cloned().collect(), FIRST_TERM);
         }
         let mut voters = self.members();
         voters.extend(absent);
@@ -743,7 +744,7 @@ impl StableView {
                     || self.statements.lists(peer, proposal)
             };
             if has_cluster && self.other_members().all(accepts) {
-                self.install_members(proposal.term.max(1));
+                self.install_members(proposal.term.max(FIRST_TERM));
             }
         } else if self.other_members().all(|(peer, _)| self.statements.lists(peer, proposal)) {
             self.voters.grow(self.members());

@@ -13,6 +13,8 @@ use crate::types::{Incarnation, Peer};
 
 /// The most sets that a node keeps. Each change of the members that is never confirmed adds one.
 const MAX_SETS: usize = 64;
+/// The term of a cluster that has never dropped a voter.
+pub(super) const FIRST_TERM: u64 = 1;
 /// The least increase of the term by a vote. It is above the 1 of `forced_term`, so that a voted change outranks a
 /// forced one.
 const TERM_STEP: u64 = 2;
@@ -111,10 +113,11 @@ impl Voters {
     /// this one. Sets of the younger cluster that have already been merged do not count.
     pub(super) fn prevail_over(&self, other: &Self, is_chosen: impl Fn(&Peer) -> bool) -> bool {
         let Some(oldest) = self.oldest(|_| true) else { return false };
+        let is_younger = |set: &VoterSet| oldest.predates(set);
         let has_majority =
             |set: &VoterSet| set.shortfall(set.peers.iter().filter(|peer| is_chosen(peer))).is_none();
-        other.oldest(|_| true).is_some_and(|theirs| oldest.predates(theirs))
-            && self.sets.iter().all(|set| oldest.predates(set) || has_majority(set))
+        let mut own_sets = self.sets.iter().filter(|set| !is_younger(set));
+        other.oldest(|_| true).is_some_and(is_younger) && own_sets.all(has_majority)
     }
 
     /// Returns the installed set with the oldest node, of those that `is_chosen` selects.
@@ -190,7 +193,7 @@ impl Voters {
     }
 
     /// Removes the sets that a younger cluster has installed or promised, if they lack a majority among `members` and
-    /// an older cluster's set has one.
+    /// an older cluster's set has one. So goes an outdated promise of that cluster, which lacks one of its `members`.
     pub(super) fn remove_younger(&mut self, members: &BTreeSet<Peer>) {
         if self.sets.len() < 2 {
             return;
