@@ -13,7 +13,7 @@ use crate::types::{Incarnation, Peer};
 
 /// The most sets that a node keeps. Each change of the members that is never confirmed adds one.
 const MAX_SETS: usize = 64;
-/// The term of a cluster that has never dropped a voter.
+/// The term of a cluster that has never dropped a voter. A node that has only been alone is in term 0.
 pub(super) const FIRST_TERM: u64 = 1;
 /// The least increase of the term by a vote. It is above the 1 of `forced_term`, so that a voted change outranks a
 /// forced one.
@@ -193,7 +193,8 @@ impl Voters {
     }
 
     /// Removes the sets that a younger cluster has installed or promised, if they lack a majority among `members` and
-    /// an older cluster's set has one. So goes an outdated promise of that cluster, which lacks one of its `members`.
+    /// an older cluster's set has one. Also removes that cluster's own outdated promises, which lack one of its nodes
+    /// among `members`.
     pub(super) fn remove_younger(&mut self, members: &BTreeSet<Peer>) {
         if self.sets.len() < 2 {
             return;

@@ -101,7 +101,10 @@ impl Reports {
                 Some(missing) => Takeover::Majority.shift(missing.branch),
                 None => best.branch,
             },
-            (None, Some(latest)) if is_fork => Takeover::EmptyMinority.shift(latest.branch),
+            (None, Some(latest)) if is_fork => {
+                let before_fork = self.reports_of(latest).min().unwrap_or(latest);
+                Takeover::EmptyMinority.shift(before_fork.branch)
+            }
             (None, Some(latest)) => Takeover::Majority.shift(latest.branch),
             (None, None) => past.first_branch.unwrap_or(token),
         };
@@ -117,6 +120,11 @@ impl Reports {
 
     fn grants(&self) -> impl Iterator<Item = &Grant> {
         self.0.iter().filter_map(|report| report.latest.as_ref())
+    }
+
+    /// Returns `grant` as each node has reported it. A minority that has replaced its owner gives it a worse rank.
+    fn reports_of(&self, grant: &Grant) -> impl Iterator<Item = &Grant> {
+        self.grants().filter(|other| other.token == grant.token && other.owner == grant.owner)
     }
 
     fn latest(&self) -> Option<&Grant> {
@@ -141,15 +149,16 @@ impl Reports {
     }
 
     /// Returns the grant whose state is out of reach, and would win over `best` when it returns. That is the latest
-    /// grant, or one of another cluster, which the latest does not succeed. A minority of that cluster reports it with
-    /// a worse rank, which then counts.
+    /// grant, or one of another cluster, which the latest does not succeed. Its worst reported rank counts.
     fn taken_over(&self, best: &Grant) -> Option<&Grant> {
         let latest = self.latest()?;
-        self.grants()
+        let missing = self
+            .grants()
             .filter(|grant| *grant == latest || began_apart(grant.branch, latest.branch))
             .filter(|grant| is_outranked(best.branch, grant.branch))
             .filter(|grant| self.states().all(|(kept, _)| kept.token != grant.token))
-            .max_by_key(|grant| grant.branch)
+            .min_by_key(|grant| grant.branch)?;
+        self.reports_of(missing).max()
     }
 
     fn rivals_of(&self, grant: &Grant) -> impl Iterator<Item = &Grant> {
@@ -161,4 +170,33 @@ impl Reports {
 /// Returns the latest state of the lowest branch.
 fn best_of<'a>(states: impl Iterator<Item = &'a (Grant, Kind)>) -> Option<&'a (Grant, Kind)> {
     states.max_by_key(|(grant, _)| (Reverse(grant.branch), grant))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Incarnation;
+
+    const BRANCH: u64 = 1_000_000;
+
+    fn peer(name: &str) -> Peer {
+        Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
+    }
+
+    // Catches: a minority of several nodes that ranks behind one of a single node.
+    #[test]
+    fn a_minoritys_takeover_counts_once_whichever_node_claims() {
+        let forked = Takeover::EmptyMinority.shift(BRANCH);
+        let report = |branch| {
+            let grant = Grant { token: 2_000_000, branch, origin: BRANCH, owner: peer("missing") };
+            Report { latest: Some(grant), kept: None }
+        };
+        let reports = Reports::new(vec![report(forked), report(BRANCH)]);
+        let branch_after = |forked_at| {
+            let past = Past { forked_at, ..Past::default() };
+            reports.choose(peer("claimant"), 4_000_000, past, &ServiceConfig::new("service")).grant.branch
+        };
+        assert_eq!(branch_after(3_000_000), forked);
+        assert!(is_outranked(branch_after(0), BRANCH));
+    }
 }

@@ -3,11 +3,13 @@
 //! The takeover makes the minority its own voters. After an outage, several such sides can meet while other nodes stay
 //! away. They are then the majority, so their lines must rank as if a majority had taken over.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::branch::Takeover;
 use super::{Facts, track_since};
 use crate::majority::Voters;
+use crate::owners::wire::Grant;
 use crate::types::Peer;
 
 #[derive(Debug)]
@@ -15,14 +17,24 @@ pub(super) struct Fork {
     voters: Voters,
     /// The branch of each partition before the takeover, or a lower one that a new member has reported.
     branches: BTreeMap<u32, u64>,
+    /// The nodes that this side has taken over from, and that have not returned.
+    replaced: BTreeSet<Peer>,
     majority_since: Option<Duration>,
     /// True once a member has vanished. A takeover from that node is no part of this one.
     has_lost_member: bool,
 }
 
 impl Fork {
-    pub(super) fn new(voters: Voters, branches: BTreeMap<u32, u64>) -> Self {
-        Self { voters, branches, majority_since: None, has_lost_member: false }
+    pub(super) fn new(voters: Voters, branches: BTreeMap<u32, u64>, replaced: BTreeSet<Peer>) -> Self {
+        Self { voters, branches, replaced, majority_since: None, has_lost_member: false }
+    }
+
+    /// Gives a replaced owner's grant the rank of this takeover, while this side is a minority of the former voters. A
+    /// claimant from another cluster cannot know that, and would take over from that owner as the majority.
+    pub(super) fn rank(&self, grant: &mut Grant) {
+        if !self.is_ending() && self.replaced.contains(&grant.owner) {
+            grant.branch = Takeover::EmptyMinority.shift(grant.branch);
+        }
     }
 
     /// Returns `true` if the partition's line with `branch` stems from this takeover, or from another minority's.
@@ -51,6 +63,7 @@ impl Fork {
 
     pub(super) fn handle_facts(&mut self, me: &Peer, before: &Facts, facts: &Facts, now: Duration) {
         self.has_lost_member |= before.members.keys().any(|peer| facts.missing.contains(peer));
+        self.replaced.retain(|peer| !facts.members.contains_key(peer));
         let is_present = |voter: &Peer| voter == me || facts.members.contains_key(voter);
         let is_majority = facts.missing.is_empty() || self.voters.shortfall(is_present).is_none();
         track_since(&mut self.majority_since, is_majority && facts.may_own(), now);

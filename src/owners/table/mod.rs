@@ -557,7 +557,9 @@ impl Table {
                 slot.fork();
             }
             let branches = self.branches().collect();
-            self.fork = self.facts.outvoted_by.clone().map(|voters| Fork::new(voters, branches));
+            let replaced = self.facts.missing.iter().filter(|peer| !facts.members.contains_key(peer));
+            let voters = self.facts.outvoted_by.clone();
+            self.fork = voters.map(|voters| Fork::new(voters, branches, replaced.cloned().collect()));
         }
     }
 
@@ -635,7 +637,13 @@ impl Table {
         if demand && !is_wanted_here {
             slot.request_release();
         }
-        slot.answer_claim(self.clock.read(now), self.fork.is_some())
+        let mut answer = slot.answer_claim(self.clock.read(now));
+        if let Some(fork) = &self.fork
+            && let Answer::Free { report: Report { latest: Some(latest), .. }, .. } = &mut answer
+        {
+            fork.rank(latest);
+        }
+        answer
     }
 
     /// Returns a chunk of the released state with this token.

@@ -83,7 +83,7 @@ pub(super) struct Slot {
     phase: Phase,
     /// The grant with the highest token that this node knows of.
     latest: Option<Grant>,
-    /// The better-ranked of two clusters' grants, until a claim has weighed it. Its owner may have gone, and then no
+    /// The best-ranked of several clusters' grants, until a claim has weighed it. Its owner may have gone, and then no
     /// state shows that it has existed.
     outranking: Option<Grant>,
     /// The latest grant from a claim that has had this node's report.
@@ -138,18 +138,6 @@ impl Slot {
             None => self.parked.as_ref().map(|parked| (parked.grant.clone(), parked.kind)),
         };
         Report { latest: self.outranking.as_ref().or(self.latest.as_ref()).cloned(), kept }
-    }
-
-    /// Returns the report of a node whose side is a minority of its former cluster. A claimant from another cluster
-    /// cannot know that, so the outranking grant gets the rank of a minority's takeover.
-    fn report_of_minority(&self) -> Report {
-        let mut report = self.report();
-        if self.outranking.is_some()
-            && let Some(grant) = &mut report.latest
-        {
-            grant.branch = Takeover::EmptyMinority.shift(grant.branch);
-        }
-        report
     }
 
     /// Returns the grant under which this node owns the partition, or has parked its state.
@@ -233,7 +221,9 @@ impl Slot {
             && began_apart(known.branch, reported.branch)
         {
             let older = if known.branch < reported.branch { known } else { reported };
-            if self.kept_grant().is_none_or(|kept| kept.token != older.token) {
+            let is_kept = self.kept_grant().is_some_and(|kept| kept.token == older.token);
+            let is_best = self.outranking.as_ref().is_none_or(|best| older.branch <= best.branch);
+            if is_best && !is_kept {
                 self.outranking = Some(older.clone());
             }
         }
@@ -295,9 +285,8 @@ impl Slot {
     }
 
     /// Answers a claim that this node supports. `clock` is this node's clock reading.
-    pub(super) fn answer_claim(&self, clock: u64, is_forked: bool) -> Answer {
+    pub(super) fn answer_claim(&self, clock: u64) -> Answer {
         match self.phase {
-            Phase::Idle if is_forked => Answer::Free { clock, report: self.report_of_minority() },
             Phase::Idle => Answer::Free { clock, report: self.report() },
             Phase::Claiming => Answer::Refused,
             Phase::Owning { .. } => Answer::Owned,
@@ -456,6 +445,21 @@ mod tests {
             slot.handle_introduction(without_state(&ours));
             slot.handle_introduction(without_state(&theirs));
             assert_eq!(slot.introduction(&theirs.owner).latest.as_ref(), Some(&ours));
+        }
+    }
+
+    // Catches: the grant of a third cluster that hides the oldest one's.
+    #[test]
+    fn the_oldest_of_three_clusters_is_reported_in_either_order() {
+        let oldest = grant("a", 3_000_000, OLDER);
+        let middle = grant("d", 4_000_000, YOUNGER);
+        let youngest = grant("g", 5_000_000, YOUNGER + OLDER);
+        for order in [[&youngest, &oldest, &middle], [&youngest, &middle, &oldest]] {
+            let mut slot = Slot::default();
+            for grant in order {
+                slot.handle_introduction(without_state(grant));
+            }
+            assert_eq!(slot.report().latest.as_ref(), Some(&oldest));
         }
     }
 

@@ -118,10 +118,14 @@ async fn the_older_majority_wins_after_its_minority_has_met_the_newcomers() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_older_majority_wins_after_its_minority_has_joined_newcomers_with_a_later_term() {
-    for has_later_grants in [false, true] {
+    for (has_later_grants, has_latency) in [(false, true), (true, true), (false, false)] {
         let (mut world, keys) = with_newcomers(&["d", "e", "f"]).await;
         world.network.crash("f");
         sleep(15 * SECOND).await;
+        // Without latency, the newcomers' claims arrive before their reports.
+        if !has_latency {
+            world.network.clear_rules();
+        }
         if has_later_grants {
             for other in ["d", "e"] {
                 world.network.cut("g", other);
@@ -133,7 +137,7 @@ async fn the_older_majority_wins_after_its_minority_has_joined_newcomers_with_a_
         for other in ["a", "b", "g"] {
             world.network.cut("c", other);
         }
-        sleep(SECOND).await;
+        sleep(SECOND / 2).await;
         world.network.heal("c", "d");
         world.network.heal("c", "e");
         sleep(20 * SECOND).await;
@@ -143,7 +147,61 @@ async fn the_older_majority_wins_after_its_minority_has_joined_newcomers_with_a_
         sleep(20 * SECOND).await;
         for key in &kept {
             let state = list(&world.node("a"), key).call(Command::Get).await;
-            assert_eq!(state, Ok(vec![1, 2]), "later grants: {has_later_grants}, {key}");
+            assert_eq!(
+                state,
+                Ok(vec![1, 2]),
+                "later grants: {has_later_grants}, latency: {has_latency}, {key}"
+            );
+        }
+    }
+}
+
+// Catches: a takeover that outranks only the younger of two missing owners, and so loses to the older one's return.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn the_majority_outranks_a_cut_off_owner_when_three_clusters_meet() {
+    const MIDDLE: [&str; 3] = ["d", "e", "f"];
+    const YOUNGEST: [&str; 2] = ["g", "h"];
+    for (is_reversed, pause) in [(true, Duration::ZERO), (false, SECOND / 25)] {
+        let (mut world, keys) = with_newcomers(&MIDDLE).await;
+        for name in YOUNGEST {
+            for other in CLUSTER.into_iter().chain(MIDDLE) {
+                world.network.cut(name, other);
+            }
+            world.join(name).await;
+            sleep(12 * SECOND).await;
+        }
+        let taken_over = keys_on(&world, "c", &keys);
+        push_to_all(&world.node("d"), &taken_over, 7).await;
+        let crashed = world.place_of(&taken_over[0]);
+        push_to_all(&world.node("g"), &taken_over, 8).await;
+        world.network.cut("c", "a");
+        world.network.cut("c", "b");
+        world.network.crash(crashed);
+        sleep(SECOND).await;
+
+        let middle: Vec<&str> = MIDDLE.into_iter().filter(|name| *name != crashed).collect();
+        let mut links = Vec::new();
+        for name in ["a", "b"] {
+            links.extend(middle.iter().chain(&YOUNGEST).map(|other| (name, *other)));
+        }
+        for name in &middle {
+            links.extend(YOUNGEST.map(|other| (*name, other)));
+        }
+        if is_reversed {
+            links.reverse();
+        }
+        for (name, other) in links {
+            world.network.heal(name, other);
+            sleep(pause).await;
+        }
+        sleep(25 * SECOND).await;
+        push_to_all(&world.node("a"), &taken_over, 2).await;
+        world.network.heal_all();
+        sleep(20 * SECOND).await;
+        for key in &taken_over {
+            let state = list(&world.node("a"), key).call(Command::Get).await.unwrap();
+            assert_eq!(state.last(), Some(&2), "reversed: {is_reversed}, {key}");
         }
     }
 }
