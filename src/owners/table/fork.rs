@@ -69,3 +69,64 @@ impl Fork {
         track_since(&mut self.majority_since, is_majority && facts.may_own(), now);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::majority::{Observation, StableView, Voting};
+    use crate::owners::ServiceConfig;
+    use crate::owners::roster::{OwnState, Roster};
+    use crate::owners::wire::Link;
+    use crate::tests::golden::peer;
+
+    const BRANCH: u64 = 1_000_000;
+    const OTHERS: [&str; 4] = ["b", "c", "d", "e"];
+
+    /// Returns the fork of `a`, which has taken over alone from the other four voters.
+    fn fork() -> Fork {
+        let replaced = BTreeSet::from(OTHERS.map(peer));
+        let mut view = replaced.clone();
+        view.insert(peer("a"));
+        let members = view.iter().map(|peer| (peer.clone(), Voting::Ballots)).collect();
+        let seen = Observation { view, members, is_agreed: true, ..Observation::default() };
+        let mut stable = StableView::new(peer("a"), Duration::MAX, false);
+        stable.handle_observation(seen, Duration::ZERO);
+        Fork::new(stable.voters().clone(), BTreeMap::new(), replaced)
+    }
+
+    /// Tells the fork that these nodes are the members, and that the other voters are missing.
+    fn meet(fork: &mut Fork, names: &[&str]) {
+        let links = names.iter().map(|name| Link { peer: peer(name), slot: 0, draining: false }).collect();
+        let mut roster = Roster::new(peer("a"), &ServiceConfig::new("service"));
+        roster.handle_links(links, |_| false, OwnState::default(), Duration::ZERO);
+        let missing = OTHERS.into_iter().filter(|name| !names.contains(name)).map(peer).collect();
+        let facts = Facts { members: roster.routes(), missing, ..Facts::default() };
+        fork.handle_facts(&peer("a"), &Facts::default(), &facts, Duration::ZERO);
+    }
+
+    fn reported_branch(fork: &Fork, owner: &str) -> u64 {
+        let mut grant = Grant { token: 2_000_000, branch: BRANCH, origin: BRANCH, owner: peer(owner) };
+        fork.rank(&mut grant);
+        grant.branch
+    }
+
+    // Catches: a minority's rank on the grant of an owner that this side has not replaced, or that has returned.
+    #[test]
+    fn a_minority_ranks_only_the_grants_of_the_owners_that_it_still_replaces() {
+        let mut fork = fork();
+        meet(&mut fork, &["b", "x", "y"]);
+        assert_eq!(reported_branch(&fork, "e"), Takeover::EmptyMinority.shift(BRANCH));
+        assert_eq!(reported_branch(&fork, "b"), BRANCH);
+        assert_eq!(reported_branch(&fork, "x"), BRANCH);
+    }
+
+    // Catches: a side that has regained its majority, and still takes over as a minority.
+    #[test]
+    fn a_side_ranks_no_grant_while_it_is_the_majority_again() {
+        let mut fork = fork();
+        meet(&mut fork, &["b", "c"]);
+        assert_eq!(reported_branch(&fork, "e"), BRANCH);
+        meet(&mut fork, &["b"]);
+        assert_eq!(reported_branch(&fork, "e"), Takeover::EmptyMinority.shift(BRANCH));
+    }
+}
