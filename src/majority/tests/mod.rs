@@ -146,6 +146,21 @@ fn the_majority_of_an_older_cluster_needs_none_of_a_younger_one() {
     }
 }
 
+// Catches: no recovery from the exception to rule 7, where the older cluster adopts the younger one's voters.
+#[test]
+fn an_older_cluster_that_needs_a_younger_ones_majority_recovers() {
+    // The older cluster drops a voter once, and the younger one twice.
+    let meeting = "-a 25 +a *tuvwxy -t 25 -u 25 -v -w |";
+    for seed in 1..=5 {
+        let waiting = play(Model::new("abc", Voting::Ballots, false, seed), meeting);
+        assert_eq!(waiting.majority(), "", "seed {seed}");
+        assert_eq!(play(waiting, "+v +w").majority(), "abcvwxy", "seed {seed}");
+
+        let continuing = play(Model::new("abc", Voting::Ballots, true, seed), meeting);
+        assert_eq!(play(continuing, "60").majority(), "abcxy", "seed {seed}");
+    }
+}
+
 // Catches: a minority that becomes a majority together with a younger cluster, while its own majority may be running.
 #[test]
 fn the_minority_of_an_older_cluster_gains_nothing_from_a_younger_one() {
