@@ -274,8 +274,9 @@ impl CacheNode {
 
     /// Returns `true` if this node is the last of a minority, and has tombstones that the other side may lack.
     pub(crate) fn has_unmerged_deletes(&self) -> bool {
-        let has_deletes =
-            |store: &Store| store.spares_deletes() && (store.tombstones() > 0 || store.floor().is_some());
+        let has_deletes = |store: &Store| {
+            store.retention().spares_deletes() && (store.tombstones() > 0 || store.floor().is_some())
+        };
         !self.closed && !self.has_taker() && self.shared.replicas.iter().map(Replica::store).any(has_deletes)
     }
 

@@ -186,7 +186,8 @@ impl Replica {
                     if ctx.members.all_support_splits =>
                 {
                     let theirs_are_known = merging.header.purged_through <= *common;
-                    let is_complete = theirs_are_known && self.store.knows_deletes_after(common.as_ref());
+                    let is_complete =
+                        theirs_are_known && self.store.retention().knows_deletes_after(common.as_ref());
                     if !is_complete && !holds_logs(ctx) {
                         discarded.push((peer.clone(), common.clone()));
                     }

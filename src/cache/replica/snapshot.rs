@@ -82,7 +82,7 @@ impl Replica {
         if sending.in_flight.is_some() {
             return;
         }
-        let mut entries = if let Some(keys) = self.store.purged_keys(&mut sending.purged) {
+        let mut entries = if let Some(keys) = self.store.retention().purged_keys(&mut sending.purged) {
             self.outputs.push(ReplicaEffect::SendPurged { to: peer.clone(), keys });
             Vec::new()
         } else if let Some(entries) = sending.chunks.next_chunk(&self.store, ctx) {

@@ -422,8 +422,9 @@ impl Replica {
         // replica before it hears of the split.
         let remembers = (expects_merge || is_changing) && !holds_logs(ctx);
         let absence_count = if remembers { Some(ctx.members.departed.absence_count) } else { None };
-        self.store.remember_purges(absence_count);
-        let was_minority = ctx.members.side.shortfall_in_cache.is_some() || self.store.spares_deletes();
+        self.store.retention_mut().remember_purges(absence_count);
+        let was_minority =
+            ctx.members.side.shortfall_in_cache.is_some() || self.store.retention().spares_deletes();
         let spares = expects_merge && was_minority && ctx.members.all_support_splits && !has_outlasted(ctx);
         self.store.spare_deletes(spares && !ctx.rules.breaks(Mutation::MinorityPurges));
     }

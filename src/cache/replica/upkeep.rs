@@ -111,20 +111,20 @@ impl Replica {
             Role::Following(_) | Role::Idle => None,
         };
         if let Some(all_have) = self.all_have(ctx) {
-            let contested = self.is_contested() || self.store.spares_deletes();
+            let contested = self.is_contested() || self.store.retention().spares_deletes();
             if contested {
                 self.store.purge_evictions(&all_have);
             }
             if !contested || self.has_excess_tombstones(ctx) {
                 self.store.purge(ctx.now, Duration::ZERO, &all_have, usize::MAX);
             }
-            if self.store.spares_deletes() && self.has_excess_tombstones(ctx) {
+            if self.store.retention().spares_deletes() && self.has_excess_tombstones(ctx) {
                 self.store.purge_down_to(0, &all_have);
             }
             if let Some(share) = ctx.config.memory_per_partition() {
                 let half = share.saturating_sub(PARTITION_BYTES) / 2;
                 let unused = half.saturating_sub(self.store.record_heap_bytes());
-                self.store.shrink_purged_keys(unused.max(share / PURGED_KEYS_DIVISOR));
+                self.store.retention_mut().shrink_purged_keys(unused.max(share / PURGED_KEYS_DIVISOR));
             }
         }
         self.log.shrink(self.store.heap_bytes() / LOG_DIVISOR, sent.unwrap_or(u64::MAX));

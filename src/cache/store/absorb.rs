@@ -110,7 +110,7 @@ impl Store {
 
     fn put(&mut self, record: &Record, version: &Version) {
         let Some(key) = encoded_field(record.encoded(), self.key_field) else { return };
-        self.note_overwrite(key, Some(record));
+        self.retention.note_overwrite(&self.slots, key, Some(record));
         let slots_before = self.slots.len();
         let written = if self.table.is_set() {
             let stamp = self.epochs.stamp(version);
@@ -138,10 +138,11 @@ impl Store {
     }
 
     fn delete_key(&mut self, key: &[u8], version: &Version, now: Duration) -> u64 {
-        self.note_overwrite(key, None);
+        self.retention.note_overwrite(&self.slots, key, None);
         if self.table.is_set() {
             let stamp = self.epochs.stamp(version);
-            let tombstone = Slot::Deleted { key: key.into(), stamp, serial: self.purge_queue.next_serial() };
+            let serial = self.retention.queue().next_serial();
+            let tombstone = Slot::Deleted { key: key.into(), stamp, serial };
             let Some(written) = self.write_register(key, tombstone, version) else { return 0 };
             self.queue_tombstone(written.id, None, now);
             return written.removed;
@@ -158,7 +159,7 @@ impl Store {
         if self.table.is_set() {
             return self.delete_key(key, version, now);
         }
-        self.note_overwrite(key, Some(record));
+        self.retention.note_overwrite(&self.slots, key, Some(record));
         let deleted = self
             .write_bag(key, version, |bag, table, ledger| bag.delete_record(record, version, table, ledger));
         let Some(Written { id, removed }) = deleted else { return 0 };
@@ -274,7 +275,8 @@ impl Store {
             let key = Arc::<[u8]>::from(self.slots.key(id));
             let stamp = stamp.clone();
             self.note_change(&key);
-            self.replace(id, Slot::Deleted { key, stamp, serial: self.purge_queue.next_serial() });
+            let serial = self.retention.queue().next_serial();
+            self.replace(id, Slot::Deleted { key, stamp, serial });
             self.queue_tombstone(id, None, now);
         } else if *deadline != Deadline::NEVER {
             self.deadlines.renew_in_set(id, *deadline);
@@ -302,19 +304,9 @@ impl Store {
                 self.epochs.stamp(&version)
             }
         };
-        self.purge_queue.push(id, in_bag, arrived, now);
-        self.purge_queue.limit_stale(&self.slots, self.ledger.tombstones());
-    }
-
-    /// Must precede a write to `key`, or to one `record` of it. On the minority side of a network split, it notes that
-    /// the write replaces state which the other side may have, so that a tombstone of the key is kept until the merge.
-    #[inline]
-    fn note_overwrite(&mut self, key: &[u8], record: Option<&Record>) {
-        if let Some(spared) = &mut self.spared
-            && let Some(slot) = self.slots.find(key).and_then(|id| self.slots.at(id))
-        {
-            spared.note_overwrite(slot, key, record);
-        }
+        let queue = self.retention.queue_mut();
+        queue.push(id, in_bag, arrived, now);
+        queue.limit_stale(&self.slots, self.ledger.tombstones());
     }
 
     /// Adds a set's encoded `key` to the journal of recently changed keys, if there is one. Must accompany each change
@@ -331,7 +323,7 @@ impl Store {
     /// Returns the memory of removed slots to the allocator, if there are enough of them.
     pub(super) fn compact(&mut self) {
         let Some(renumbering) = self.slots.compact() else { return };
-        self.purge_queue.renumber(&renumbering);
+        self.retention.queue_mut().renumber(&renumbering);
         if let Some(policy) = &mut self.policy {
             policy.renumber(&renumbering, self.slots.len());
         }

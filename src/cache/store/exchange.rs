@@ -16,7 +16,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::position::LogPosition;
-use super::purged::PurgedDeletes;
+use super::retention::Retention;
 use super::slot::{Outcome, PositionInKey, Slot};
 use super::{Entry, Store, Write};
 use crate::cache::config::CacheConfig;
@@ -214,8 +214,8 @@ impl Store {
         let Some(position) = LogPosition::checked(header.lineage, header.applied) else {
             return Err(TermError::malformed("inconsistent snapshot header").into());
         };
-        let purged = PurgedDeletes::up_to(header.purged_through);
-        Ok(Self { position, purged, ..Self::new(config) })
+        let retention = Retention::purged_up_to(header.purged_through);
+        Ok(Self { position, retention, ..Self::new(config) })
     }
 
     /// Absorbs one chunk. The chunk must come from the replica whose header created this store.
@@ -346,16 +346,17 @@ impl Store {
     }
 
     /// Returns the version of a purged delete that may have removed `record`, unless its key was written since. Without
-    /// [complete knowledge](Store::knows_deletes_after), the result is the last applied write, as an upper bound.
+    /// [complete knowledge](Retention::knows_deletes_after), the result is the last applied write, as an upper bound.
     pub(super) fn purged_delete(&self, record: &Record, common: Option<&Version>) -> Option<Version> {
         let key = encoded_field(record.encoded(), self.key_field)?;
         if self.table.is_set() && self.slots.find(key).is_some() {
             return None;
         }
-        if self.knows_deletes_after(common) {
-            return self.purged.delete_of(key);
+        let purged = self.retention.purged();
+        if purged.knows_deletes_after(common) {
+            return purged.delete_of(key);
         }
-        if self.purged.rules_out(key, common) { None } else { self.applied().cloned() }
+        if purged.rules_out(key, common) { None } else { self.applied().cloned() }
     }
 
     /// Describes `entry` as a write that has lost to the write with the version `by`.

@@ -79,6 +79,7 @@ mod pairs;
 mod position;
 mod purge;
 mod purged;
+mod retention;
 mod slot;
 mod spared;
 mod stamp;
@@ -90,7 +91,6 @@ pub(crate) use eviction::{Evictable, KeyUse};
 pub(crate) use exchange::Purges;
 pub use exchange::{Chunk, Cursor, Loser, MergePlan, SnapshotHeader};
 use expiry::Deadlines;
-use filter::KeyHash;
 use heap::HeapCosts;
 use index::{SLOT_BYTES, SlotId, Slots};
 use journal::Journal;
@@ -99,12 +99,10 @@ use ledger::Ledger;
 pub(crate) use ledger::OVERHEAD;
 pub(crate) use pairs::Pair;
 use position::{LogPosition, Order};
-use purge::{Popped, PurgeQueue, QueuedTombstone};
 pub(crate) use purge::{TOMBSTONE_DIVISOR, TombstoneLifetime};
-use purged::PurgedDeletes;
 pub(crate) use purged::{PurgedCursor, PurgedKeys};
+use retention::{Contents, Retention};
 use slot::Slot;
-use spared::Spared;
 use stamp::Epochs;
 
 /// A versioned fact about a partition. A store's contents depend only on the set of entries that it has
@@ -294,11 +292,7 @@ pub struct Store {
     position: LogPosition,
     /// The version of the latest delete of everything. No slot holds a version at or below it.
     floor: Option<Version>,
-    purge_queue: PurgeQueue,
-    purged: PurgedDeletes,
-    /// Selects the tombstones to keep beyond their lifetime, because the other side of a network split may still have
-    /// the deleted records. `None` unless this node has been in the minority of a split that is not merged yet.
-    spared: Option<Box<Spared>>,
+    retention: Retention,
     deadlines: Deadlines,
     /// The state of the eviction policy. `None` if this node has no memory limit and has not evicted for another owner
     /// or received a report of key uses.
@@ -321,9 +315,7 @@ impl Store {
             ledger: Ledger::default(),
             position: LogPosition::default(),
             floor: None,
-            purge_queue: PurgeQueue::default(),
-            purged: PurgedDeletes::default(),
-            spared: None,
+            retention: Retention::default(),
             deadlines: Deadlines::default(),
             policy: config.max_memory.map(|_| Box::default()),
             journal: None,
@@ -356,7 +348,7 @@ impl Store {
     /// Returns the version up to which tombstones may have been purged. A replica that was last in sync
     /// before this version may hold deleted records.
     pub fn purged_through(&self) -> Option<&Version> {
-        self.purged.through()
+        self.retention.purged().through()
     }
 
     /// Returns the number of records, not counting tombstones.
@@ -628,6 +620,14 @@ impl Store {
 
     // Tombstones.
 
+    pub(crate) fn retention(&self) -> &Retention {
+        &self.retention
+    }
+
+    pub(crate) fn retention_mut(&mut self) -> &mut Retention {
+        &mut self.retention
+    }
+
     /// Purges the tombstones that are at least `ttl` old and that every owner has, and returns their number.
     ///
     /// `all_have` is the last write that all owners have applied. Tombstones are visited in arrival order, up
@@ -645,32 +645,7 @@ impl Store {
         all_have: &Version,
         max: usize,
     ) -> usize {
-        let mut purged = 0;
-        let mut stale = 0;
-        // Each entry is visited at most once, although the tombstones that are kept for a merge return to the queue.
-        for _ in 0..self.purge_queue.len() {
-            if purged + stale >= max {
-                break;
-            }
-            let ttl = lifetime.ttl_at(self.ledger.tombstone_bytes());
-            match self.purge_queue.pop_due(&self.slots, now, ttl, all_have) {
-                None => break,
-                Some(Popped::Stale) => stale += 1,
-                Some(Popped::Due(queued)) if self.is_spared(&queued) => self.purge_queue.requeue(queued, now),
-                Some(Popped::Due(queued)) => {
-                    self.purge_one(queued);
-                    purged += 1;
-                }
-            }
-        }
-        self.purge_queue.shrink();
-        self.compact();
-        purged
-    }
-
-    /// Returns `true` if the tombstone must outlive its lifetime, for the merge after a network split.
-    fn is_spared(&self, queued: &QueuedTombstone) -> bool {
-        self.spared.as_ref().is_some_and(|spared| queued.is_spared_by(spared, &self.slots))
+        self.purge_with(|retention, contents| retention.purge_older(contents, now, lifetime, all_have, max))
     }
 
     /// Returns the tombstones' budget in bytes if they exceed it, so that the caller purges down to it. The budget is
@@ -684,89 +659,33 @@ impl Store {
 
     /// Purges the oldest tombstones that every owner has, whatever their age, until the rest fit in `budget` bytes.
     pub(crate) fn purge_down_to(&mut self, budget: u64, all_have: &Version) {
-        while self.ledger.tombstone_bytes() > budget {
-            let Some(queued) = self.purge_queue.pop_oldest(&self.slots, all_have) else { break };
-            self.purge_one(queued);
-        }
-        self.purge_queue.shrink();
-        self.compact();
+        self.purge_with(|retention, contents| retention.purge_down_to(contents, budget, all_have));
     }
 
     /// Purges the tombstones of this store's own evictions that every owner has. The tombstones of ordinary deletes
     /// stay, because a merge may need them.
     pub(crate) fn purge_evictions(&mut self, all_have: &Version) {
-        while let Some(queued) = self.purge_queue.pop_eviction(&self.slots, all_have) {
-            self.purge_one(queued);
-        }
+        self.purge_with(|retention, contents| retention.purge_evictions(contents, all_have));
+    }
+
+    /// Runs `purge`, and then frees the slots that it has removed.
+    fn purge_with<T>(&mut self, purge: impl FnOnce(&mut Retention, Contents<'_>) -> T) -> T {
+        let contents =
+            Contents { slots: &mut self.slots, ledger: &mut self.ledger, epochs: &mut self.epochs };
+        let result = purge(&mut self.retention, contents);
         self.compact();
-    }
-
-    /// Returns `true` if [`Store::purge_evictions`] has left tombstones of ordinary deletes in place, so that the
-    /// memory limit cannot count on their space.
-    pub(crate) fn spares_tombstones(&self) -> bool {
-        self.purge_queue.has_skipped()
-    }
-
-    fn purge_one(&mut self, queued: QueuedTombstone) {
-        // Hashed first, because the purge may remove the key's slot.
-        let key = if self.purged.remembers_keys() {
-            Some(KeyHash::of(self.slots.key(queued.slot())))
-        } else {
-            None
-        };
-        let Some(tombstone) = queued.purge(&mut self.slots, &mut self.ledger) else { return };
-        if let Some(key) = key {
-            self.purged.record_key(key, &tombstone.version, self.ledger.records(), &mut self.epochs);
-        }
-        self.purged.raise_to(tombstone.version);
-        // A replica that has not reached `arrived` may lack the tombstone, even if the delete's own version is lower.
-        self.purged.raise_to(tombstone.arrived.version());
-    }
-
-    /// Starts or continues to remember the keys of purged tombstones, so that a merge with a missing node does not
-    /// restore their records. `absence` counts how often a node has gone missing; a store that had too many keys to
-    /// remember starts again when it changes. `None` forgets the keys.
-    pub(crate) fn remember_purges(&mut self, absence: Option<u64>) {
-        match absence {
-            Some(absence) => self.purged.remember_keys(absence),
-            None => self.purged.forget_keys(),
-        }
-    }
-
-    /// Limits the list of remembered keys, and each of their filters, to `max_bytes`. No snapshot may be in progress.
-    pub(crate) fn shrink_purged_keys(&mut self, max_bytes: u64) {
-        self.purged.shrink_to(max_bytes);
-    }
-
-    /// Returns the next chunk of the remembered keys, for a snapshot.
-    pub(crate) fn purged_keys(&self, cursor: &mut PurgedCursor) -> Option<PurgedKeys> {
-        self.purged.chunk(cursor)
+        result
     }
 
     /// Remembers the keys that came with the snapshot which has filled this store.
     pub(crate) fn inherit_purged_keys(&mut self, keys: PurgedKeys) {
-        self.purged.inherit(keys, &mut self.epochs);
-    }
-
-    /// Returns `true` if every delete after `common`, the last write shared with another replica, still has its
-    /// tombstone or has its key listed.
-    pub(crate) fn knows_deletes_after(&self, common: Option<&Version>) -> bool {
-        self.purged.knows_deletes_after(common)
+        self.retention.inherit_purged_keys(keys, &mut self.epochs);
     }
 
     /// Sets whether to keep, beyond their lifetime, the tombstones of the records that the other side of a split may
     /// still have. A minority keeps them until the merge, which would otherwise restore those records.
     pub(crate) fn spare_deletes(&mut self, spares: bool) {
-        if !spares {
-            self.spared = None;
-        } else if self.spared.is_none() {
-            self.spared = self.applied().map(|shared| Box::new(Spared::new(shared.clone())));
-        }
-    }
-
-    /// Returns `true` while the store keeps tombstones for the merge after a split, as set by `spare_deletes`.
-    pub(crate) fn spares_deletes(&self) -> bool {
-        self.spared.is_some()
+        self.retention.spare_deletes(spares, self.position.applied());
     }
 
     // Memory and eviction.
@@ -779,8 +698,7 @@ impl Store {
         costs.all_records(&self.ledger)
             + self.slots.len() as u64 * costs.per_key()
             + self.tombstone_heap_bytes()
-            + self.purged.heap_bytes()
-            + self.spared.as_deref().map_or(0, Spared::heap_bytes)
+            + self.retention.merge_heap_bytes()
             + self.journal.as_deref().map_or(0, Journal::heap_bytes)
             + indexes as u64
     }
@@ -802,7 +720,7 @@ impl Store {
 
     /// Returns the part of [`Store::heap_bytes`] that purging all tombstones certainly frees.
     pub(crate) fn tombstone_heap_bytes(&self) -> u64 {
-        HeapCosts::of(self.table).all_tombstones(&self.ledger) + self.purge_queue.heap_bytes() as u64
+        HeapCosts::of(self.table).all_tombstones(&self.ledger) + self.retention.queue().heap_bytes() as u64
     }
 
     /// Returns the bytes that evicting a record frees on average, or `None` if there are no records.
@@ -833,7 +751,7 @@ impl Store {
 
     /// Marks the next write as an eviction, whose tombstones need not wait for their lifetime.
     pub(crate) fn expect_eviction(&mut self) {
-        self.purge_queue.expect_eviction(self.position.next_seq());
+        self.retention.queue_mut().expect_eviction(self.position.next_seq());
         // Without the journal, the callers of `changed_keys` read all their keys again. That counts as a use, and
         // protects these keys from later evictions.
         self.journal = None;

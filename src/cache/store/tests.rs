@@ -469,7 +469,8 @@ fn tombstones_do_not_accumulate() {
         let version = store.next_version().unwrap();
         store.apply(&Write::DeleteKeys(vec!["k".into()]), &version, T0).unwrap();
     }
-    assert!(store.purge_queue.len() < 1100, "{}", store.purge_queue.len());
+    let queued = store.retention.queue().len();
+    assert!(queued < 1100, "{queued}");
     assert_eq!(store.tombstones(), 1);
     assert_eq!(store.purge(T0, T0, &at(1, "a", 99_999), 9999), 1);
 }
