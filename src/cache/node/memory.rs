@@ -232,7 +232,7 @@ impl Memory {
             account.census = None;
         }
         let mut leaving = account.requested.map_or(0, |request| request.bytes);
-        if under_pressure && !store.retention().spares_tombstones() {
+        if under_pressure && !store.retention().has_skipped_deletes() {
             leaving += store.tombstone_heap_bytes();
         }
         let census_bytes = account.census.as_deref().map_or(0, Census::heap_bytes);

@@ -32,9 +32,9 @@ pub(crate) struct Retention {
     spared: Option<Box<Spared>>,
 }
 
-// Getters.
+// Construction and getters.
 impl Retention {
-    /// Starts from the watermark of the replica that sends a snapshot.
+    /// Starts from the version `through` which the sender of a snapshot may have purged tombstones.
     pub(super) fn purged_up_to(through: Option<Version>) -> Self {
         Self { purged: PurgedDeletes::up_to(through), ..Self::default() }
     }
@@ -54,7 +54,7 @@ impl Retention {
 
     /// Returns `true` if [`Self::purge_evictions`] has left tombstones of ordinary deletes in place, so that the
     /// memory limit cannot count on their space.
-    pub(crate) fn spares_tombstones(&self) -> bool {
+    pub(crate) fn has_skipped_deletes(&self) -> bool {
         self.queue.has_skipped()
     }
 
@@ -160,7 +160,8 @@ impl Retention {
         purged
     }
 
-    /// Purges the oldest tombstones, whatever their age, until the rest fit in `budget` bytes.
+    /// Purges the oldest tombstones, whatever their age, until the rest fit in `budget` bytes. That includes the spared
+    /// ones, whose deletes a merge then knows only by their remembered keys.
     pub(super) fn purge_down_to(&mut self, mut contents: Contents<'_>, budget: u64, all_have: &Version) {
         while contents.ledger.tombstone_bytes() > budget {
             let Some(queued) = self.queue.pop_oldest(contents.slots, all_have) else { break };
