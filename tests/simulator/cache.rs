@@ -183,6 +183,13 @@ fn a_lone_starter_may_put_a_key_whose_delete_is_purged() {
     run(&Options::of_seed(1_798_715_066).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+// Catches: a partition that is never served beside release 0.1.0, because three replicas replace each other in a cycle.
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+fn a_cycle_of_replacements_ends() {
+    run(&Options::of_seed(1_799_034_099).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 // Catches: a draining node that drops the last copy of a `Strong` partition, just before the group makes it an owner.
 #[test]
 #[cfg(feature = "consensus")]

@@ -22,7 +22,9 @@
 //!   it remembers. If those were too many, it adopts no record that it may have deleted ([`CacheEvent::Discarded`]),
 //!   unless the two histories [began apart](began_apart).
 //! * While a participant runs release 0.1.1 or earlier, that release's rule applies: the higher version wins, and a
-//!   replica that has missed purged tombstones is discarded, even if it is the primary's.
+//!   replica that has missed purged tombstones is discarded, even if it is the primary's. Three replicas can then
+//!   replace each other in a cycle. So a primary that is to be replaced first discards the replicas that lose to its
+//!   own, and accepts no operation meanwhile.
 //! * The logs of a younger cluster rank below the primary's, like those of a minority.
 //! * The records that either side has loaded since the divergence are deleted.
 //! * A counter that the primary's side has restarted in an empty partition is added to the offered record.
@@ -31,6 +33,7 @@
 use std::collections::BTreeSet;
 
 use super::message::ReplicaMessage;
+use super::primary::Leading;
 use super::quorum::is_prefix;
 use super::split::is_established;
 use super::stream::Phase;
@@ -76,6 +79,10 @@ impl IncomingMerge {
     pub(super) fn new(header: SnapshotHeader) -> Self {
         Self { header, plan: None, is_ranked: false, next_chunk_number: 0, pending: None }
     }
+
+    fn discards_replica(&self) -> bool {
+        matches!(self.plan, Some(MergePlan::KeepOurs { .. }))
+    }
 }
 
 /// A diverged replica's state while it sends its entries. `lineage` and `end` describe the primary's history.
@@ -110,6 +117,18 @@ fn common_write(plan: &MergePlan) -> Option<&Version> {
     let (MergePlan::Merge { common } | MergePlan::KeepOurs { common } | MergePlan::KeepTheirs { common }) =
         plan;
     common.as_ref()
+}
+
+/// Returns the peer whose replica must replace the primary's `store`, by the rule of release 0.1.1 and earlier.
+pub(super) fn replacing_peer<'a>(leading: &'a Leading, store: &Store, ctx: Context<'_>) -> Option<&'a Peer> {
+    if ctx.members.all_support_splits {
+        return None;
+    }
+    let replaces = |merging: &IncomingMerge| {
+        merging.plan.is_none() && matches!(store.merge_plan(&merging.header), MergePlan::KeepTheirs { .. })
+    };
+    let (peer, _) = leading.merges.iter().find(|(_, merging)| replaces(merging))?;
+    Some(peer)
 }
 
 /// Returns the purged deletes of `store` that win against the records of the replica `theirs`.
@@ -168,7 +187,7 @@ impl Replica {
 
     // ---- the primary
 
-    /// Plans each new merge and sends `Want`, or steps down if the other replica must replace this one.
+    /// Plans each new merge and sends `Want`. Steps down once another replica can replace this one.
     pub(super) fn request_offers(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         if !leading.effective || leading.hand_over.is_running() {
@@ -176,12 +195,12 @@ impl Replica {
         }
         let mut wanted = Vec::new();
         let mut discarded = Vec::new();
-        let mut replaced_by = None;
+        let replaced_by = replacing_peer(leading, &self.store, ctx).cloned();
         let mut commons = Vec::new();
         for (peer, merging) in leading.merges.iter_mut().filter(|(_, merging)| merging.plan.is_none()) {
             let plan = self.store.merge_plan(&merging.header);
             match &plan {
-                MergePlan::Merge { .. } => {}
+                MergePlan::Merge { .. } if replaced_by.is_none() => {}
                 MergePlan::KeepOurs { common } | MergePlan::KeepTheirs { common }
                     if ctx.members.all_support_splits =>
                 {
@@ -193,17 +212,17 @@ impl Replica {
                     }
                 }
                 MergePlan::KeepOurs { common } => discarded.push((peer.clone(), common.clone())),
-                MergePlan::KeepTheirs { .. } => {
-                    replaced_by = Some(peer.clone());
-                    break;
-                }
+                // These are left to the next primary.
+                MergePlan::Merge { .. } | MergePlan::KeepTheirs { .. } => continue,
             }
             commons.push(common_write(&plan).cloned());
             merging.plan = Some(plan);
             merging.is_ranked = ctx.members.all_support_splits;
             wanted.push(peer.clone());
         }
-        if let Some(peer) = replaced_by {
+        if let Some(peer) = replaced_by
+            && !leading.merges.values().any(IncomingMerge::discards_replica)
+        {
             self.step_down(ctx);
             return self.nominate(&peer, true, ctx);
         }

@@ -29,7 +29,7 @@
 
 use std::time::Duration;
 
-use super::merge::holds_logs;
+use super::merge::{holds_logs, replacing_peer};
 use super::message::{Config, ReplicaMessage, next_counter};
 use super::participants::Arrival;
 use super::primary::Leading;
@@ -333,10 +333,13 @@ impl Replica {
         began
     }
 
-    /// Starts or ends the hold: the primary accepts no operations while a returning peer may have writes to merge.
+    /// Starts or ends the hold: the primary accepts no operations while a returning peer may have writes to merge,
+    /// or while another replica is about to replace its own.
     pub(super) fn update_hold(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
-        let holds = leading.awaits_merge(&self.wanted, ctx) && !ctx.rules.breaks(Mutation::ServesBeforeMerge);
+        let awaits_merge =
+            leading.awaits_merge(&self.wanted, ctx) && !ctx.rules.breaks(Mutation::ServesBeforeMerge);
+        let holds = awaits_merge || replacing_peer(leading, &self.store, ctx).is_some();
         if holds != leading.contest.holds {
             leading.contest.holds = holds;
             self.outputs.mark_changed();
