@@ -21,7 +21,8 @@
 //!   [`ESTABLISHED`] epochs, and so outranks a partition that a node creates later when it starts alone.
 //! * **A primary whose cluster meets a younger one is contested**, and its stride begins above that cluster's epochs.
 //! * **A primary *holds* its operations** when a peer connects that may have writes of another side, until that peer
-//!   has reported its position and has been merged. The hold has a deadline, so that it fails no operation.
+//!   has reported its position and has been merged. That hold has a deadline, so that it fails no operation. A primary
+//!   whose replica is [to be replaced](super::merge) holds them until it steps down, without a deadline.
 //!
 //! With `require_majority` no side continues on its own authority. Every config needs all members as witnesses, and
 //! they must be a majority. Every takeover skips [`STRIDE`] epochs. Takeovers are then ordered like the terms of Raft:
@@ -126,7 +127,7 @@ pub(super) struct Contest {
     absence_count: Option<u64>,
     /// The counter of the last epoch in which this node has seen no majority.
     minority_counter: Option<u64>,
-    /// True while the primary accepts no operation, because a merge may be due.
+    /// True while the primary accepts no operation, because a merge may be due or its replica is to be replaced.
     pub(super) holds: bool,
 }
 
