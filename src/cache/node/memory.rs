@@ -43,7 +43,7 @@ const MIN_FRACTION: f64 = 1.0 / 64.0;
 const MAX_EVICTION_BYTES: u64 = 4 << 20;
 
 /// A backup's request to its primary to evict records of about `bytes`. With 0 bytes, the primary's answer
-/// that it has spared them all. A primary that knows [`Shrink`] gets that instead.
+/// that it has skipped them all. A primary that knows [`Shrink`] gets that instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Evict {
     pub(crate) partition: PartitionId,
@@ -401,7 +401,7 @@ impl Memory {
         }
     }
 
-    /// Handles a backup's request, or the primary's answer that it has spared all records. Returns `false` if the
+    /// Handles a backup's request, or the primary's answer that it has skipped all records. Returns `false` if the
     /// message is ignored.
     pub(super) fn handle_evict(
         &mut self,
@@ -430,7 +430,7 @@ impl Memory {
     }
 
     /// Deletes the least valuable keys of a partition that this node serves. No caller waits for the result.
-    /// Returns `false` if the policy has spared every key. `level` applies only to a history.
+    /// Returns `false` if the policy has skipped every key. `level` applies only to a history.
     fn evict_from(
         &mut self,
         index: usize,

@@ -7,7 +7,7 @@
 //! queue.
 //!
 //! A *sparse* store has too few records for a cold one to be among them. It uses one queue, as in CLOCK: a
-//! new key is spared once, and sparing a key counts as much as evicting it, so that the node moves on to its
+//! new key is skipped once, and skipping a key counts as much as evicting it, so that the node moves on to its
 //! other partitions.
 //!
 //! Only the primary visits the queues. A key's *mark* holds its use count and its queue. The primary and its backups
@@ -94,12 +94,12 @@ pub(crate) enum Evictable {
 
 /// The fate of the key at the end of a queue.
 enum Visit {
-    Spared,
+    Skipped,
     Victim { id: SlotId, from_small: bool },
 }
 
-/// Returns the bytes that sparing a key counts for, if the store is sparse.
-pub(super) fn spared_bytes(ledger: &Ledger, costs: HeapCosts) -> Option<u64> {
+/// Returns the bytes that skipping a key counts for, if the store is sparse.
+pub(super) fn skipped_bytes(ledger: &Ledger, costs: HeapCosts) -> Option<u64> {
     (ledger.records() <= SPARSE_RECORDS).then(|| costs.mean_record(ledger).unwrap_or(0))
 }
 
@@ -230,7 +230,7 @@ impl Policy {
                 return Some(Visit::Victim { id, from_small });
             }
             self.main.push_back(id);
-            return Some(Visit::Spared);
+            return Some(Visit::Skipped);
         }
     }
 
@@ -240,7 +240,7 @@ impl Policy {
         bytes: u64,
         slots: &Slots,
         costs: HeapCosts,
-        spared_bytes: Option<u64>,
+        skipped_bytes: Option<u64>,
         evictable: impl Fn(SlotId) -> Evictable,
     ) -> Vec<Term> {
         let has_records = |id| slots.at(id).is_some_and(|slot| slot.records().next().is_some());
@@ -259,9 +259,9 @@ impl Policy {
         let mut keys = Vec::new();
         let mut freed = 0;
         while freed < bytes {
-            let Some(visit) = self.visit(spared_bytes.is_some(), is_candidate) else { break };
+            let Some(visit) = self.visit(skipped_bytes.is_some(), is_candidate) else { break };
             let Visit::Victim { id, from_small } = visit else {
-                freed += spared_bytes.unwrap_or(0);
+                freed += skipped_bytes.unwrap_or(0);
                 continue;
             };
             if evictable(id) == Evictable::Later {

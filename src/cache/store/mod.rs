@@ -734,7 +734,7 @@ impl Store {
         let policy = self.policy.get_or_insert_with(|| Box::new(Policy::tracking(&self.slots)));
         let costs = HeapCosts::of(self.table);
         policy
-            .plan(bytes, &self.slots, costs, eviction::spared_bytes(&self.ledger, costs), |_| Evictable::Now)
+            .plan(bytes, &self.slots, costs, eviction::skipped_bytes(&self.ledger, costs), |_| Evictable::Now)
     }
 
     /// Chooses keys whose records take at least `bytes`, among the byte strings that are `evictable`.

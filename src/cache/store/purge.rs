@@ -30,7 +30,7 @@ const EVICTED: u64 = u64::MAX;
 pub(crate) const TOMBSTONE_DIVISOR: u64 = 8;
 
 /// The bytes of tombstones that a cache keeps for `tombstone_ttl` although no owner needs them, over all partitions.
-const SPARE_BYTES: u64 = 2 << 20;
+const ALLOWANCE_BYTES: u64 = 2 << 20;
 /// Tombstones beyond that size are kept for `tombstone_ttl` divided by this.
 const SURPLUS_TTL_DIVISOR: u32 = 20;
 
@@ -38,29 +38,29 @@ const SURPLUS_TTL_DIVISOR: u32 = 20;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TombstoneLifetime {
     ttl: Duration,
-    /// While the tombstones take more than `spare_bytes`, `surplus_ttl` applies in place of `ttl`.
-    spare_bytes: u64,
+    /// While the tombstones take more than `allowance_bytes`, `surplus_ttl` applies in place of `ttl`.
+    allowance_bytes: u64,
     surplus_ttl: Duration,
 }
 
 impl TombstoneLifetime {
     /// Keeps every tombstone for `ttl`.
     pub(crate) fn fixed(ttl: Duration) -> Self {
-        Self { ttl, spare_bytes: u64::MAX, surplus_ttl: ttl }
+        Self { ttl, allowance_bytes: u64::MAX, surplus_ttl: ttl }
     }
 
     /// The lifetime while no merge is due. A tombstone can then serve only a merge with a node that is not known yet.
     pub(crate) fn without_merge(config: &CacheConfig) -> Self {
         Self {
             ttl: config.tombstone_ttl,
-            spare_bytes: SPARE_BYTES / u64::from(config.partitions.max(1)),
+            allowance_bytes: ALLOWANCE_BYTES / u64::from(config.partitions.max(1)),
             surplus_ttl: config.tombstone_ttl / SURPLUS_TTL_DIVISOR,
         }
     }
 
     /// Returns the lifetime in a store whose tombstones take `tombstone_bytes`.
     pub(super) fn ttl_at(self, tombstone_bytes: u64) -> Duration {
-        if tombstone_bytes > self.spare_bytes { self.surplus_ttl } else { self.ttl }
+        if tombstone_bytes > self.allowance_bytes { self.surplus_ttl } else { self.ttl }
     }
 }
 

@@ -432,7 +432,7 @@ fn a_stream_from_outside_the_owners_waits_for_the_decision() {
 #[test]
 fn tombstones_expire() {
     let ttl = Duration::from_secs(20);
-    // One partition has the cache's whole allowance of spare tombstones, so only its own size limits them.
+    // One partition has the cache's whole allowance of tombstones, so only its own size limits them.
     let config = CacheConfig::new("c").partitions(1).max_partition_bytes(100_000).tombstone_ttl(ttl);
     let mut net = Net::new(2, 2, config);
     // These tombstones would fill the partition several times, so the oldest make way.

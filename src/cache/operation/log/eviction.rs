@@ -177,20 +177,20 @@ pub(crate) fn plan(store: &mut Store, level: Level, max_bytes: u64, config: &Cac
     keys
 }
 
-/// Chooses records of the last rank that take `bytes`, apart from `spared_keys` and the heads of `spared_logs`.
+/// Chooses records of the last rank that take `bytes`, apart from `deferred_keys` and the heads of `deferred_logs`.
 fn plan_last_rank(
     store: &mut Store,
     bytes: u64,
-    spared_keys: &BTreeSet<Box<[u8]>>,
-    spared_logs: &BTreeSet<Box<[u8]>>,
+    deferred_keys: &BTreeSet<Box<[u8]>>,
+    deferred_logs: &BTreeSet<Box<[u8]>>,
 ) -> Vec<Term> {
-    let is_spared_head = |key: &[u8]| {
+    let is_deferred_head = |key: &[u8]| {
         postcard::from_bytes::<(bool, &[u8])>(key)
-            .is_ok_and(|(is_head, log)| is_head && spared_logs.contains(log))
+            .is_ok_and(|(is_head, log)| is_head && deferred_logs.contains(log))
     };
     store.plan_eviction_among(bytes, |key| match Kind::of(key) {
         Kind::Message { .. } | Kind::Writer { .. } => Evictable::Never,
-        Kind::Last if spared_keys.contains(key) || is_spared_head(key) => Evictable::Later,
+        Kind::Last if deferred_keys.contains(key) || is_deferred_head(key) => Evictable::Later,
         Kind::Last => Evictable::Now,
     })
 }
