@@ -67,14 +67,17 @@
 //! watched the group. If all of a group's watchers may be on one node, keep that node running until its clients have
 //! reconnected elsewhere.
 //!
-//! A node's first `track` in a group can wait for a crashed directory. To hide the reconnects during a crash, add the
-//! time that failure detection takes to the delay.
+//! A node's first `track` in a group can wait for a crashed node. To hide the reconnects during a crash, add the time
+//! that failure detection takes to the delay.
 //!
 //! # Group events
 //!
 //! * **Each change is reported on one node that has a stream, at least once**, also if the entry's node or the
 //!   reporting node crashes. Make the handler idempotent: after a failure, and when a stream opens or closes, the
-//!   groups that move to another stream are reported again. Events on different nodes have no order.
+//!   groups that move to another stream are reported again. A join can also repeat an event. Events on different nodes
+//!   have no order.
+//! * **Pending reports outlive the cluster's last stream.** The next stream also reports the groups that have emptied
+//!   in between, with `Occupied` and then `Vacated`.
 //! * **A group's last event is true** once changes and faults stop: if a former reporter's event comes late, another
 //!   event follows it. That also holds while links stay down, if some node with a stream reaches all nodes. Within 4 s
 //!   of a link going down, the streams at its ends pass their groups to such nodes.
@@ -87,12 +90,12 @@
 //! * **In a split**, each side reports the groups that only have entries on the other side as vacated. When it heals,
 //!   `Occupied` is repeated for all groups with entries.
 //!
-//! A pending report is on two nodes: the entry's node and another that has a stream, if there is one. **If both stop
-//! within the time that failure detection takes, the report is lost**, so a group may never be reported as vacated. A
-//! group's last event can also stay wrong if its reporter stops during a split, or while the group moves to another
-//! stream. Changes are not reported while their node reaches no stream, as in the first round trip after it starts, and
-//! unread events are dropped with the cluster's last stream. To recover from these cases or from `Lagged`, compare your
-//! own records with `count_entries`.
+//! A pending report is on two nodes: the entry's node and one that it reaches. **If both stop before the report has
+//! moved on, it is lost**, so a group may never be reported as vacated. It moves within the time that failure detection
+//! takes, or with the next stream if none is in reach. A group's last event can also stay wrong if its reporting node
+//! stops during a split, or while the group moves to another stream. A visit is not reported if it begins and ends
+//! while its node reaches no stream, as in the first round trip after it starts. To recover from these cases or from
+//! `Lagged`, compare your own records with `count_entries`.
 //!
 //! # Limits
 //!

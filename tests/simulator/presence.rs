@@ -59,6 +59,7 @@ fn a_crash_while_the_witness_changes_loses_no_vacancy() {
 #[test]
 fn a_cut_while_streams_close_loses_no_vacancy() {
     assert!(run(&Options::new(1_798_558_538)).is_ok());
+    assert!(run(&Options::new(1_799_043_168)).is_ok());
 }
 
 /// The mutations that the two tests below catch.

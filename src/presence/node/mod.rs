@@ -25,7 +25,8 @@
 //! - A *tenure* is the period in which a node has entries in a group. The reporter turns tenures into `Occupied` and
 //!   `Vacated` events, and *settles* an ended one by telling the owner that it needs no further report.
 //! - A *witness* keeps a copy of a tenure in case the owner fails. Reporter and witness are its *keepers*. A keeper
-//!   *adopts* a tenure by making it an ended one of its own, so that the group is still checked for being empty.
+//!   *adopts* a tenure by making it an ended one of its own, so that the group is still checked for being empty. A
+//!   *notice* tells a node its role in a tenure.
 //!
 //! # Why a lookup misses no owner
 //!
@@ -160,11 +161,17 @@ impl Node {
         }
     }
 
-    /// Returns the number of per-group records in all roles, not counting entries.
+    /// Returns the number of per-group records in all roles, not counting entries and tenures.
     #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "read by the simulator"))]
     pub(crate) fn state_len(&self) -> usize {
-        let rooms = self.queries.open.len() + self.outcomes.len() + self.tenures.len() + self.reporter.len();
+        let rooms = self.queries.open.len() + self.outcomes.len() + self.reporter.len();
         self.owner.len() + self.directory.len() + self.replicas.len() + self.links.timers.len() + rooms
+    }
+
+    /// Returns the number of tenures, which only a reporter can settle.
+    #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "read by the simulator"))]
+    pub(crate) fn tenures_len(&self) -> usize {
+        self.tenures.len()
     }
 
     /// Adds an entry. Returns the stored name of the group, which guards share, and the entry's number.
@@ -282,6 +289,7 @@ impl Node {
     /// Starts sending to a peer that supports presence, with or without the capability `RoomQueries`.
     pub(crate) fn handle_peer_supported(&mut self, id: LinkId, room_queries: bool) {
         self.links.handle_capability(id, room_queries);
+        self.tenures.move_to_keepers(&mut self.links);
         self.queries.advance_all(&mut self.links);
         self.pass_on();
     }
@@ -322,7 +330,7 @@ impl Node {
         if self.links.rank(id) != Rank::Closed {
             self.handle_rank(id, Rank::Closed);
         }
-        self.tenures.handle_link_down(id);
+        self.tenures.move_to_keepers(&mut self.links);
         self.adopt_from(id);
         self.pass_on();
     }

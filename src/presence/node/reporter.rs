@@ -99,7 +99,7 @@ pub(super) struct Reporter {
 
 /// True if this node is the group's reporter, and knows of no node that a count would miss.
 fn may_vacate(links: &Links, group: &Group) -> bool {
-    links.reaches_all() && links.keepers(group).is_some_and(|keepers| keepers.reporter == links.me)
+    links.reaches_all() && links.reporter(group) == Some(links.me)
 }
 
 // Inputs.

@@ -185,7 +185,7 @@ impl Node {
         }
         if rank != before {
             self.links.epoch += 1;
-            self.tenures.handle_listeners(&mut self.links);
+            self.tenures.move_to_keepers(&mut self.links);
             for group in self.owner.groups() {
                 self.tenures.begin(&mut self.links, group, false);
             }

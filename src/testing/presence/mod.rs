@@ -11,6 +11,8 @@
 mod cluster;
 mod oracle;
 mod scripts;
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 

@@ -173,16 +173,26 @@ impl Links {
         best(group, self.all.keys().copied())
     }
 
-    /// Returns the reporter and the witness of this node's tenure in `group`, or `None` if no node listens.
+    /// Returns the reporter of `group`, or `None` if this node reaches no listener.
+    pub(super) fn reporter(&self, group: &Group) -> Option<LinkId> {
+        best_listener(group, self.listeners.iter().map(|(id, rank)| (*id, *rank)))
+    }
+
+    /// Returns the reporter and the witness of this node's tenure in `group`, or `None` if it reaches no listener.
     pub(super) fn keepers(&self, group: &Group) -> Option<Keepers> {
-        let listeners = || self.listeners.iter().map(|(id, rank)| (*id, *rank));
-        let reporter = best_listener(group, listeners())?;
+        let reporter = self.reporter(group)?;
         if reporter != self.me || self.breaks(Mutation::NoWitness) {
             return Some(Keepers { reporter, witness: reporter });
         }
-        let others = listeners().filter(|(id, _)| *id != self.me);
-        let witness = best_listener(group, others).unwrap_or(reporter);
+        let others = self.listeners.iter().map(|(id, rank)| (*id, *rank)).filter(|(id, _)| *id != self.me);
+        let witness = best_listener(group, others).or_else(|| self.any_witness(group)).unwrap_or(reporter);
         Some(Keepers { reporter, witness })
+    }
+
+    /// Returns a peer that can keep a tenure in `group`, whether it listens or not.
+    fn any_witness(&self, group: &Group) -> Option<LinkId> {
+        let able = self.all.iter().filter(|(id, link)| **id != self.me && link.room_queries == Some(true));
+        able.map(|(id, _)| *id).max_by_key(scores(group))
     }
 
     pub(super) fn rank(&self, id: LinkId) -> Rank {

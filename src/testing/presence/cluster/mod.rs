@@ -537,6 +537,7 @@ impl Simulation for Cluster {
             self.check_converged()?;
             self.check_nodes()?;
         }
+        self.ensure_stream();
         self.end_period()?;
         for _ in 0..self.truth.len() {
             self.edit(0, Some(Removal::Immediate));
@@ -549,7 +550,10 @@ impl Simulation for Cluster {
         }
         self.wait(DELAY);
         self.run()?;
-        match self.hosts.iter().find(|host| host.node.state_len() > 0 || host.node.needs_tick()) {
+        // No group is reported as vacated beside a node of release 0.1.1, so tenures are still pending there.
+        let has_tenures = |node: &Node| self.rooms.old == 0 && node.tenures_len() > 0;
+        let leaks = |node: &Node| node.state_len() > 0 || node.needs_tick() || has_tenures(node);
+        match self.hosts.iter().find(|host| leaks(&host.node)) {
             Some(host) => Err(Violation::new("no leak", format!("{} retains {:?}", host.peer, host.node))),
             None => Ok(Duration::ZERO),
         }

@@ -76,9 +76,10 @@ impl Rooms {
     }
 
     /// Requires `group`, which has had a confirmed entry, to be reported as vacated if it ends the period empty. Does
-    /// nothing after a failure, because the entry's owner may then know of no stream to report to.
+    /// nothing after a failure or once the period's first streams have closed, because the entry's owner may then have
+    /// known of no stream.
     pub(super) fn owe(&mut self, group: &Group) {
-        if self.period.failures == 0 {
+        if self.period.failures == 0 && !self.period.listeners.is_empty() {
             self.period.owed.insert(group.clone());
         }
     }
@@ -167,6 +168,13 @@ impl Cluster {
             self.input(node, Node::unlisten);
         } else if let Some((number, query)) = self.input(node, |listener| listener.listen(delay)) {
             self.rooms.streams.insert(node, Stream { number, opening: Some(query), parked: false });
+        }
+    }
+
+    /// Opens a stream on the last node if no node has one, so that the pending reports are read.
+    pub(super) fn ensure_stream(&mut self) {
+        if self.rooms.streams.is_empty() && self.rooms.old < self.hosts.len() {
+            self.toggle_stream(self.hosts.len() - 1);
         }
     }
 
@@ -347,14 +355,28 @@ impl Cluster {
         Ok(occupied)
     }
 
+    /// Lets the nodes notice all faults, heals them, and returns the groups whose last event is then `Occupied`.
+    #[cfg(test)]
+    pub(in super::super) fn announced_after_heal(&mut self) -> Result<BTreeSet<Group>, Violation> {
+        self.end_faults();
+        self.settle_sessions(|_| false);
+        self.run()?;
+        self.settle_sessions(|_| true);
+        self.read_group_events()?;
+        Ok(self.rooms.announced.clone())
+    }
+
     /// Reads all group events of a healed cluster, checks that none is lacking, and starts the next period.
     pub(super) fn end_period(&mut self) -> Checked {
         self.read_group_events()?;
         let occupied = self.check_last_events()?;
-        let Rooms { announced, period, old, .. } = &self.rooms;
-        if *old == 0 && period.failures <= 1 && !period.listeners.is_empty() {
+        let Rooms { announced, period, old, streams, .. } = &self.rooms;
+        let has_stream = !streams.is_empty();
+        if *old == 0 && period.failures <= 1 && has_stream {
             let lost: Vec<&Group> = period.owed.difference(&occupied).collect();
             require(lost.is_empty(), "vacancy reported", || format!("{lost:?} are empty"))?;
+        }
+        if *old == 0 && period.failures <= 1 && !period.listeners.is_empty() {
             let lost: Vec<&Group> = occupied.difference(announced).collect();
             require(lost.is_empty(), "first entry reported", || format!("{lost:?} have entries"))?;
         }
@@ -364,7 +386,7 @@ impl Cluster {
             failures: self.rooms.old,
             listeners: self.rooms.streams.keys().copied().collect(),
             initial: self.truth.keys().cloned().collect(),
-            owed: occupied,
+            owed: if has_stream { occupied } else { BTreeSet::new() },
             ..Period::default()
         };
         Ok(())
