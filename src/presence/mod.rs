@@ -74,10 +74,9 @@
 //!
 //! * **Each change is reported on one node that has a stream, at least once**, also if the entry's node or the
 //!   reporting node crashes. Make the handler idempotent: after a failure, and when a stream opens or closes, the
-//!   groups that move to another stream are reported again. A join can also repeat an event. Events on different nodes
-//!   have no order.
-//! * **Pending reports outlive the cluster's last stream.** The next stream also reports the groups that have emptied
-//!   in between, with `Occupied` and then `Vacated`.
+//!   groups that move to another stream are reported again. Events on different nodes have no order.
+//! * **Pending reports outlive the cluster's last stream.** If a group had entries when that closed and is empty now,
+//!   the next stream reports `Occupied` and then `Vacated`.
 //! * **A group's last event is true** once changes and faults stop: if a former reporter's event comes late, another
 //!   event follows it. That also holds while links stay down, if some node with a stream reaches all nodes. Within 4 s
 //!   of a link going down, the streams at its ends pass their groups to such nodes.
@@ -127,7 +126,8 @@
 //! all its groups. That is correct but costly, like a flood of broadcasts.
 //!
 //! While some node has a stream of group events, each owner also tells one such node when it gets its first entry of a
-//! group and loses its last. A node's first `track` in a group waits for that node as it does for the directory.
+//! group and loses its last. A node's first `track` in a group waits for that node as it does for the directory. If
+//! that is the owner itself, it waits for a peer that keeps a copy.
 //!
 //! Presence runs no task and sends no frame until some node of the cluster uses it. From then on, each pair of nodes
 //! exchanges a small message when the cluster changes. Nothing is sent periodically, except that a pending `Vacated`

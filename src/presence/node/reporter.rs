@@ -56,7 +56,7 @@ enum Stage {
 }
 
 /// The reporter's copy of an owner's tenure.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ReportedTenure {
     number: u64,
     ended: bool,
@@ -99,7 +99,7 @@ pub(super) struct Reporter {
 
 /// True if this node is the group's reporter, and knows of no node that a count would miss.
 fn may_vacate(links: &Links, group: &Group) -> bool {
-    links.reaches_all() && links.reporter(group) == Some(links.me)
+    links.reaches_all() && links.keepers(group).is_some_and(|keepers| keepers.reporter == links.me)
 }
 
 // Inputs.
@@ -145,8 +145,11 @@ impl Reporter {
         if let Notice::Report { number, ended } = notice {
             let status = self.groups.entry(group.clone()).or_default();
             let tenure = ReportedTenure { number, ended };
-            *status.tenures.get_or_insert(from, tenure) = tenure;
-            self.review(links, queries, group);
+            // An owner repeats its report when only the witness changes, which must not restart the leave delay.
+            if status.tenures.get(from) != Some(&tenure) {
+                *status.tenures.get_or_insert(from, tenure) = tenure;
+                self.review(links, queries, group);
+            }
             return false;
         }
         if matches!(notice, Notice::Witness(_)) {

@@ -136,6 +136,13 @@ impl Node {
     /// handled.
     pub(crate) fn unlisten(&mut self) {
         self.reporter.confirm(&mut self.links);
+        // This node's own tenures are settled now, because they would move before the local link delivers.
+        let me = self.links.me;
+        for (topic, group) in self.links.queued(me) {
+            if let Topic::Settled(number) = topic {
+                self.tenures.handle_settled(&mut self.links, me, &group, number);
+            }
+        }
         self.reporter.stream = None;
         self.pass_on();
     }

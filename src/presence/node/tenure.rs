@@ -8,15 +8,16 @@
 //!
 //! # Why one crash loses no event
 //!
-//! A tenure is on two nodes before `track` returns, if its owner has a peer: on the owner and on its witness. The
-//! witness is the reporter. If that is the owner, it is the next listener, or without one any peer. If the reporter
-//! fails, the owner sends the tenure to the next one. If the owner fails, the witness adopts the tenure.
+//! A tenure is on two nodes before `track` returns, if a peer can keep it: on its owner and on its witness. The witness
+//! is the reporter. If that is the owner, it is the next listener, or without one any peer. If the reporter fails, the
+//! owner sends the tenure to the next one. If the owner fails, the witness adopts the tenure.
 //!
 //! A former keeper also adopts a tenure that moves away, because the next one may not have it yet. An owner that is the
 //! reporter would settle the adopted tenure at once, so it keeps its former witness until the next has acknowledged.
 
 use std::collections::BTreeMap;
 
+use super::Mutation;
 use super::links::{Keepers, LinkId, Links, Topic};
 use super::message::{Message, Notice};
 use crate::types::Group;
@@ -55,6 +56,18 @@ impl Tenure {
     }
 }
 
+/// Returns the keepers of a tenure in `group`. If this node is the only listener that it reaches, the `present` witness
+/// stays, because a move would restart the leave delay.
+fn choose_keepers(links: &Links, group: &Group, present: Option<LinkId>) -> Option<Keepers> {
+    let keepers = links.keepers(group)?;
+    if keepers.witness != links.me || links.breaks(Mutation::NoWitness) {
+        return Some(keepers);
+    }
+    let present = present.filter(|id| *id != links.me && links.all.contains_key(id));
+    let witness = present.or_else(|| links.any_witness(group)).unwrap_or(links.me);
+    Some(Keepers { witness, ..keepers })
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Tenures {
     groups: BTreeMap<Group, Tenure>,
@@ -74,15 +87,16 @@ impl Tenures {
 
     /// Starts a tenure, unless one is running. An `adopted` tenure has ended already.
     pub(super) fn begin(&mut self, links: &mut Links, group: &Group, adopted: bool) {
-        if self.groups.get(group).is_some_and(|tenure| !tenure.ended) {
+        let previous = self.groups.get(group);
+        if previous.is_some_and(|tenure| !tenure.ended) {
             return;
         }
-        let keepers = links.keepers(group);
+        let keepers = choose_keepers(links, group, previous.and_then(Tenure::witness));
         if keepers.is_none() && !adopted {
             return;
         }
         let witnessed = adopted || keepers.is_some_and(|keepers| keepers.witness == links.me);
-        let former = self.groups.get(group).and_then(|tenure| tenure.former);
+        let former = previous.and_then(|tenure| tenure.former);
         // The tenure gets a new number, because the reporter may be settling the previous one.
         let tenure = Tenure { number: links.next_number(), ended: adopted, keepers, witnessed, former };
         tenure.send(links, group);
@@ -102,13 +116,16 @@ impl Tenures {
     /// Moves the tenures whose keepers have changed.
     pub(super) fn move_to_keepers(&mut self, links: &mut Links) {
         for (group, tenure) in &mut self.groups {
-            let keepers = links.keepers(group);
+            let keepers = choose_keepers(links, group, tenure.witness());
             if keepers == tenure.keepers {
                 continue;
             }
             // The old keepers are told, and then the new ones.
             tenure.send(links, group);
             let former = tenure.former.or(tenure.witness());
+            if tenure.keepers.is_none() {
+                tenure.witnessed = false;
+            }
             tenure.keepers = keepers;
             // Without keepers, as without a peer, no `track` waits for a witness.
             let Keepers { reporter, witness } =

@@ -18,7 +18,7 @@ const DELAY: Duration = Duration::from_secs(1);
 /// query and a second watcher with a leave delay. The node has a stream of group events while it has watchers.
 ///
 /// Batches must survive a round trip, and a watcher's diffs must fit its snapshot and add up to the node's count. No
-/// state may remain once the peers, the entries and the watchers are gone.
+/// state may remain once the peers, the entries and the watchers are gone, and a last stream has been read.
 pub fn presence_batch(input: &[u8]) -> bool {
     let Some(me) = peer("a", 1) else { return false };
     let Some(b) = peer("b", 1) else { return false };
@@ -50,7 +50,8 @@ pub fn presence_batch(input: &[u8]) -> bool {
         assert_eq!(watcher.entries, BTreeMap::new(), "entries must go with their owners");
         watcher.close(&mut harness.node);
     }
-    harness.node.unlisten();
+    harness.read_last_stream();
+    assert_eq!(harness.node.tenures_len(), 0, "a stream must settle every ended tenure");
     harness.node.handle_time(Duration::MAX);
     harness.settle();
     assert_eq!(harness.node.state_len(), 0, "state must go with the peers and the watchers");
@@ -138,6 +139,20 @@ impl Harness {
                 }
             }
         }
+    }
+
+    /// Replaces the stream of group events with one that has no leave delay, reads all of it, and closes it.
+    fn read_last_stream(&mut self) {
+        self.node.unlisten();
+        self.settle();
+        if let Some((_, opening)) = self.node.listen(Duration::ZERO) {
+            self.node.take_outcome(opening);
+        }
+        self.settle();
+        while self.node.poll_group_event().is_some() {
+            self.settle();
+        }
+        self.node.unlisten();
     }
 
     /// Runs the node's link to itself until it is idle.

@@ -189,3 +189,34 @@ async fn a_stream_that_falls_64_mib_behind_is_told() {
     let vacated = rest.filter(|event| matches!(event, GroupEvent::Vacated(_))).count();
     assert!(vacated > 1_000 && vacated as u64 + missed == 1_030, "{vacated} and {missed}");
 }
+
+// Catches: a handled event that the next stream repeats, a vacancy between two streams that is lost, and memory for
+// each visit while no stream is open, which the next stream would report.
+#[tokio::test(start_paused = true)]
+async fn the_next_stream_reports_exactly_what_the_last_one_left_pending() {
+    let [a, _b] = cluster(&Network::new(), ["a", "b"]).await;
+    let mut stream = a.watch_groups().await.unwrap();
+    drop(a.track("handled", "ada", "").await.unwrap());
+    let pending = a.track("pending", "ada", "").await.unwrap();
+    while stream.recv().await != Some(GroupEvent::Vacated("handled".into())) {}
+    drop(stream);
+    drop(pending);
+    drop(a.track("between", "ada", "").await.unwrap());
+    advance_time(MOMENT).await;
+    let events = events(&mut listen(&[&a]).await, MOMENT).await;
+    assert!(events.keys().eq(["pending"]) && events["pending"].ends_with("+-"), "{events:?}");
+}
+
+// Catches: a leave delay that starts again when the node that keeps a copy of the pending report changes.
+#[tokio::test(start_paused = true)]
+async fn nodes_without_a_stream_come_and_go_within_a_leave_delay() {
+    let network = Network::new();
+    let [a, b] = cluster(&network, ["a", "b"]).await;
+    let mut streams = listen_with_delay(&[&a], Duration::from_secs(60)).await;
+    drop(track_in_all(&a, "ada").await);
+    assert_eq!(events(&mut streams, Duration::from_secs(40)).await, in_all_rooms("+"));
+    let _c = Muster::builder("rooms").transport(network.node("c")).start().await.unwrap();
+    advance_time(MOMENT).await;
+    b.shutdown().await;
+    assert_eq!(events(&mut streams, Duration::from_secs(30)).await, in_all_rooms("-"));
+}

@@ -173,26 +173,23 @@ impl Links {
         best(group, self.all.keys().copied())
     }
 
-    /// Returns the reporter of `group`, or `None` if this node reaches no listener.
-    pub(super) fn reporter(&self, group: &Group) -> Option<LinkId> {
-        best_listener(group, self.listeners.iter().map(|(id, rank)| (*id, *rank)))
-    }
-
     /// Returns the reporter and the witness of this node's tenure in `group`, or `None` if it reaches no listener.
     pub(super) fn keepers(&self, group: &Group) -> Option<Keepers> {
-        let reporter = self.reporter(group)?;
+        let listeners = || self.listeners.iter().map(|(id, rank)| (*id, *rank));
+        let reporter = best_listener(group, listeners())?;
         if reporter != self.me || self.breaks(Mutation::NoWitness) {
             return Some(Keepers { reporter, witness: reporter });
         }
-        let others = self.listeners.iter().map(|(id, rank)| (*id, *rank)).filter(|(id, _)| *id != self.me);
-        let witness = best_listener(group, others).or_else(|| self.any_witness(group)).unwrap_or(reporter);
+        let others = listeners().filter(|(id, _)| *id != self.me);
+        let witness = best_listener(group, others).unwrap_or(reporter);
         Some(Keepers { reporter, witness })
     }
 
-    /// Returns a peer that can keep a tenure in `group`, whether it listens or not.
-    fn any_witness(&self, group: &Group) -> Option<LinkId> {
+    /// Returns a peer that can be a witness in `group`, whether it listens or not. A suspect is the last choice.
+    pub(super) fn any_witness(&self, group: &Group) -> Option<LinkId> {
+        let score = scores(group);
         let able = self.all.iter().filter(|(id, link)| **id != self.me && link.room_queries == Some(true));
-        able.map(|(id, _)| *id).max_by_key(scores(group))
+        able.max_by_key(|(id, link)| (!link.suspect, score(id))).map(|(id, _)| *id)
     }
 
     pub(super) fn rank(&self, id: LinkId) -> Rank {
@@ -440,6 +437,11 @@ impl Links {
         for to in peers {
             self.mark(to, topic, &Group::from(""));
         }
+    }
+
+    /// Returns the topics that are queued for `to`.
+    pub(super) fn queued(&self, to: LinkId) -> Vec<(Topic, Group)> {
+        self.all.get(&to).map(|link| link.queue.iter().cloned().collect()).unwrap_or_default()
     }
 
     pub(super) fn pop(&mut self, to: LinkId) -> Option<(Topic, Group)> {

@@ -380,13 +380,15 @@ impl Cluster {
             let lost: Vec<&Group> = occupied.difference(announced).collect();
             require(lost.is_empty(), "first entry reported", || format!("{lost:?} have entries"))?;
         }
+        // Without a stream, what is owed waits for a later period.
+        let still_owed = if period.failures == 0 { period.owed.clone() } else { BTreeSet::new() };
         self.rooms.announced.clone_from(&occupied);
         self.rooms.period = Period {
             // A node of release 0.1.1 cannot take part in group events, so each period begins as if after a failure.
             failures: self.rooms.old,
             listeners: self.rooms.streams.keys().copied().collect(),
             initial: self.truth.keys().cloned().collect(),
-            owed: if has_stream { occupied } else { BTreeSet::new() },
+            owed: if has_stream { occupied } else { still_owed },
             ..Period::default()
         };
         Ok(())
