@@ -93,3 +93,27 @@ fn a_vacancy_survives_the_crash_of_a_reporter_behind_a_cut() {
         ]
     });
 }
+
+// Catches: an owner that reports a tenure to its own stream while no other node has a copy.
+#[test]
+fn a_tenure_that_has_waited_for_a_stream_is_witnessed_again() {
+    assert_vacated(|group| {
+        [
+            Step::Track { node: 2, group, key: 0 },
+            Step::Run,
+            Step::Restart(0),
+            Step::Restart(1),
+            Step::Heal,
+            Step::Run,
+            Step::Stall(2, 0),
+            Step::Stall(2, 1),
+            toggle_stream(2),
+            Step::Suspect(2, 0),
+            Step::Suspect(2, 1),
+            Step::Run,
+            Step::Room(RoomStep::ReadEvent(2)),
+            Step::Restart(2),
+            toggle_stream(0),
+        ]
+    });
+}
