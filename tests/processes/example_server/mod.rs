@@ -8,6 +8,7 @@
 
 #[cfg(feature = "http-api")]
 mod publishing;
+mod released;
 
 use std::fs::File;
 use std::io::{Read, Write};
