@@ -176,11 +176,13 @@ fn the_routes_follow_the_cluster_and_a_crash_is_a_possible_gap() {
     deployment.until(0, "/metrics", r#"muster_zone_nodes{scope="rooms",node="n0",zone="west"} 1"#);
     for path in PROBES.into_iter().chain(["/metrics"]) {
         deployment.until(0, path, "200 OK");
-        let response = respond(&deployment, &format!("GET {path}"));
-        assert!(response.contains("\r\ncontent-type: text/plain"), "{path}: {response}");
-        assert!(path == "/metrics" || response.ends_with("\r\n\r\nok\n"), "{path}: {response}");
-        assert_eq!(status(&respond(&deployment, &format!("HEAD {path}"))), 200, "{path}");
+        deployment.until(0, path, "\r\ncontent-type: text/plain");
+        // `/safe-to-restart` fails again while a peer's answer is late.
+        assert!(matches!(status(&respond(&deployment, &format!("HEAD {path}"))), 200 | 503), "{path}");
         assert_eq!(status(&respond(&deployment, &format!("POST {path}"))), 405, "{path}");
+    }
+    for path in PROBES {
+        deployment.until(0, path, "\r\n\r\nok\n");
     }
     for (request, expected) in [("GET /rooms/lobby", 400), ("POST /rooms/lobby", 405), ("GET /unknown", 404)]
     {
