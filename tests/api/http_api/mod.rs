@@ -1,5 +1,7 @@
 //! The HTTP API, over connections in memory.
 
+mod released;
+
 use std::time::Duration;
 
 use axum::Router;
@@ -46,15 +48,20 @@ impl Client {
         Self(sender)
     }
 
-    /// Sends a request such as `GET /count` on a new connection, and returns the status and the body.
-    async fn send(&self, request: &str, headers: &str, body: &[u8]) -> (u16, Value) {
+    /// Sends a request on a new connection, and returns the response. `head` lacks the last line break.
+    async fn exchange(&self, head: &str, body: &[u8]) -> String {
         let (mut ours, theirs) = tokio::io::duplex(8 << 20);
-        let request = request.replacen(' ', " /api", 1);
-        ours.write_all(format!("{request} HTTP/1.0\r\n{headers}\r\n\r\n").as_bytes()).await.unwrap();
+        ours.write_all(format!("{}\r\n\r\n", head.replacen(' ', " /api", 1)).as_bytes()).await.unwrap();
         ours.write_all(body).await.unwrap();
         self.0.send(theirs).await.unwrap();
         let mut response = String::new();
         ours.read_to_string(&mut response).await.unwrap();
+        response
+    }
+
+    /// Sends a request such as `GET /count`, and returns the status and the body.
+    async fn send(&self, request: &str, headers: &str, body: &[u8]) -> (u16, Value) {
+        let response = self.exchange(&format!("{request} HTTP/1.0\r\n{headers}"), body).await;
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
         (head[9..12].parse().unwrap(), serde_json::from_str(body).unwrap())
     }
@@ -256,7 +263,7 @@ fn keys(object: &Value) -> Vec<&str> {
 
 #[tokio::test(start_paused = true)]
 async fn the_routes_are_those_of_the_openapi_file() {
-    let file: Value = serde_json::from_str(include_str!("../../src/http_api/openapi.json")).unwrap();
+    let file: Value = serde_json::from_str(include_str!("../../../src/http_api/openapi.json")).unwrap();
     let fields = |response: &Value| {
         let reference = response["content"]["application/json"]["schema"]["$ref"].as_str().unwrap();
         keys(&file.pointer(&reference[1..]).unwrap()["properties"])
