@@ -2,6 +2,9 @@
 //!
 //! The tests assert counts and print times. `MUSTER_TIMING=1` also enforces their time bounds.
 
+// The tests use signals, `/proc`, network namespaces and loopback addresses other than 127.0.0.1.
+#![cfg(target_os = "linux")]
+
 mod agent;
 mod delay_proxy;
 mod example_node;

@@ -371,7 +371,6 @@ fn a_bad_setting_is_named() {
 }
 
 #[test]
-#[cfg(target_os = "linux")]
 fn a_node_with_too_many_clients_still_links_to_a_new_node() {
     let _permit = RunPermit::exclusive();
     let deployment = Deployment::new(2);
@@ -397,7 +396,6 @@ fn a_node_with_too_many_clients_still_links_to_a_new_node() {
 }
 
 #[test]
-#[cfg(target_os = "linux")]
 fn a_client_takes_little_memory_and_the_gaps_of_a_crash_are_spread() {
     const CLIENTS: usize = 500;
     let _permit = RunPermit::exclusive();

@@ -187,6 +187,7 @@ async fn certificates_change_while_links_are_up() {
 
 /// Runs the `openssl` commands of the security guide verbatim.
 #[tokio::test]
+#[cfg_attr(windows, ignore = "the commands need a Unix shell")]
 async fn the_certificates_of_the_guide_link() {
     let skipped = |why: &str| {
         assert!(std::env::var("MUSTER_REQUIRE_ALL").as_deref() != Ok("1"), "{why}");

@@ -140,6 +140,7 @@ async fn half_a_preamble_ends_at_the_deadline() {
 
 /// Idle connections from one address occupy at most `pending_per_ip` handshake slots.
 #[tokio::test]
+#[cfg_attr(target_os = "macos", ignore = "needs the loopback address 127.0.0.2")]
 async fn five_hundred_idle_connections_do_not_lock_out_peers() {
     let limits = TcpLimits { handshake_timeout: Duration::from_secs(60), ..TcpLimits::default() };
     let a = Node::start(with_secret("a").limits(limits)).await;
