@@ -97,7 +97,7 @@ impl Capability {
 /// [`Capabilities::current`] to find the nodes that still run an older release. Serializes as a list of names.
 ///
 /// A peer appears in the summary one round trip after it connects. Release 0.1.1 has the capabilities up to `presence`,
-/// 0.1.2 those up to `cache-splits`, and 0.1.3 those up to `cache-shrinks`:
+/// 0.1.2 those up to `cache-splits`, 0.1.3 those up to `cache-shrinks`, and 0.1.4 those up to `config-digests`:
 ///
 /// | capability | meaning |
 /// |---|---|

@@ -29,11 +29,12 @@ pub(crate) use wire::check_frames;
 pub(crate) use wire::check_heads;
 
 /// The golden files, oldest first. The last one is that of the working tree, and takes the lines of new samples.
-const RELEASES: [&str; 4] = [
+const RELEASES: [&str; 5] = [
     include_str!("../../../tests/golden/0.1.1.txt"),
     include_str!("../../../tests/golden/0.1.2.txt"),
     include_str!("../../../tests/golden/0.1.3.txt"),
     include_str!("../../../tests/golden/0.1.4.txt"),
+    include_str!("../../../tests/golden/0.1.5.txt"),
 ];
 
 /// Asserts that `samples`, in order, encode to the lines of `section` and decode from them.

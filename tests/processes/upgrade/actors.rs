@@ -122,12 +122,16 @@ struct Actors {
     serving: BTreeMap<&'static str, Serving>,
 }
 
-pub(crate) fn run() {
+/// Runs the node. `later` answers the commands of later releases.
+pub(crate) fn run(mut later: impl AsyncFnMut(&Node, &[&str]) -> Option<String>) {
     let mut actors = None;
     additions::run(async |node, command| {
         if command == ["actors-open"] {
             actors = Some(Actors::open(node));
             return Some("done".into());
+        }
+        if let Some(answer) = later(node, command).await {
+            return Some(answer);
         }
         actors.as_mut()?.obey(command).await
     });

@@ -11,8 +11,9 @@
 //! | 0.1.1 | presence, gaps, times to live, counters, history | [`services`] | [`service_checks`] |
 //! | 0.1.2 | owners, requests, group lists, removed messages | [`additions`], [`owners`] | [`addition_checks`] |
 //! | 0.1.3 | actors | [`actors`] | [`actor_checks`] |
+//! | 0.1.4 | zones, removals | [`zones`], [`removals`] | [`zone_checks`], [`removal_checks`] |
 //!
-//! `.ci/released` builds the old node from the repository's history. `.ci/run upgrade` starts from 0.1.3, and
+//! `.ci/released` builds the old node from the repository's history. `.ci/run upgrade` starts from 0.1.4, and
 //! `.ci/soak upgrade` from each older release.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
@@ -23,8 +24,12 @@ mod addition_checks;
 mod additions;
 mod node;
 mod owners;
+mod removal_checks;
+mod removals;
 mod service_checks;
 mod services;
+mod zone_checks;
+mod zones;
 
 use std::collections::{BTreeMap, HashSet};
 use std::process::Command;
@@ -32,7 +37,9 @@ use std::time::{Duration, Instant};
 
 use self::actor_checks::ActorChecks;
 use self::addition_checks::AdditionChecks;
+use self::removal_checks::RemovalChecks;
 use self::service_checks::ServiceChecks;
+use self::zone_checks::ZoneChecks;
 use crate::process::{Process, WATCHDOG};
 use crate::run_permit::RunPermit;
 
@@ -46,7 +53,7 @@ const KEYS_PER_PHASE: u64 = 20;
 #[ignore = "the entry point of a child process"]
 fn current_node() {
     if std::env::var_os(AS_NODE).is_some() {
-        actors::run();
+        removals::run();
     }
 }
 
@@ -196,22 +203,22 @@ impl Cluster {
 /// The checks of the features that one release added. The methods are in the order of the upgrade's steps.
 trait Checks {
     /// Starts the features on new processes, once all three nodes are ready.
-    fn start(&mut self, cluster: &mut Cluster, names: &[&'static str]);
+    fn start(&mut self, _cluster: &mut Cluster, _names: &[&'static str]) {}
 
     /// Ends an old process's own use of the features, before its drain.
-    fn retire(&mut self, cluster: &mut Cluster, name: &'static str);
+    fn retire(&mut self, _cluster: &mut Cluster, _name: &'static str) {}
 
     /// Runs between an old process's drain and its shutdown.
     fn drained(&mut self, _cluster: &mut Cluster, _name: &'static str) {}
 
     /// Waits until every running process has used the features in the cluster as it is now.
-    fn run_rounds(&mut self, cluster: &mut Cluster);
+    fn run_rounds(&mut self, _cluster: &mut Cluster) {}
 
     /// Checks the cluster, under load, after the upgrade of `name`.
     fn check(&mut self, cluster: &mut Cluster, name: &'static str);
 
     /// Ends the use of the features, and makes the checks that need final counts.
-    fn finish(&mut self, cluster: &mut Cluster);
+    fn finish(&mut self, _cluster: &mut Cluster) {}
 }
 
 fn checks_from(release: &str) -> Vec<Box<dyn Checks>> {
@@ -223,6 +230,13 @@ fn checks_from(release: &str) -> Vec<Box<dyn Checks>> {
             Box::<ActorChecks>::default(),
             Box::<AdditionChecks>::default(),
             Box::<ServiceChecks>::default(),
+        ],
+        "0.1.4" => vec![
+            Box::<ActorChecks>::default(),
+            Box::<AdditionChecks>::default(),
+            Box::<ServiceChecks>::default(),
+            Box::new(RemovalChecks),
+            Box::new(ZoneChecks),
         ],
         _ => panic!("unknown release {release}"),
     }
