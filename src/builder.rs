@@ -175,6 +175,8 @@ fn extensions() -> Vec<Box<dyn Extension>> {
         Box::<crate::presence::driver::Presences>::default(),
         Box::<crate::requests::Handlers>::default(),
         Box::<crate::removals::Removals>::default(),
+        #[cfg(feature = "websocket")]
+        Box::<crate::websocket::metrics::Totals>::default(),
         Box::new(crate::telemetry::report::Reporter),
         Box::<crate::telemetry::links::LinkWatch>::default(),
         Box::<crate::telemetry::metrics::ViewChanges>::default(),

@@ -61,6 +61,10 @@
 //!   [`Publisher`] sends many broadcasts without waiting for each.
 //! * An [`Inbox`] is a bounded mailbox for any number of groups, and a [`Subscription`] for one. A [`Subscriber`] is any
 //!   other recipient: a channel, a closure or your own type.
+#![cfg_attr(
+    feature = "websocket",
+    doc = "* [`websocket`] connects clients' sockets to groups, histories and presence."
+)]
 //! * [`requests`] asks a named handler on one node, or on every node that holds a group.
 //! * [`Config`] holds the options of a scope.
 //! * [`transport`] connects the nodes: in one process, over TCP or NATS, or over your own network with
@@ -94,6 +98,7 @@
 //! | `tcp-no-provider`, `gossip-no-provider`, `nats-no-provider` | [no *ring*](guide::dependencies) |
 //! | `consensus` | the cache's `Strong` write mode; needs `protoc` 3.x where the `raft` crate bundles none |
 //! | `metrics`, `prometheus` | metrics through the `metrics` 0.25 facade; [`Muster::prometheus_text`] needs no feature |
+//! | `websocket` | [clients' sockets](guide::rooms): encoding, heartbeats, slow clients, probes and a graceful stop |
 //! | `dashboard` | a status page, as an axum router |
 //! | `http-api` | [publishing from other processes](guide::publishing), as an axum router |
 //! | `conformance` | the conformance suite for transports |
@@ -123,6 +128,8 @@ mod tests;
 pub mod transport;
 mod types;
 mod view;
+#[cfg(feature = "websocket")]
+pub mod websocket;
 mod wire;
 
 // Rustdoc lists the methods of `Muster` in the order of these modules. The blank lines keep rustfmt from sorting them.

@@ -35,6 +35,11 @@ pub(crate) trait Recipients {
     /// Hints that `member` is about to be offered a message.
     fn prefetch(&self, _member: &Self::Member) {}
 
+    /// True if the member ignores its group's broadcasts. A broadcast to several groups must reach it through another.
+    fn is_muted(&self, _member: &Self::Member) -> bool {
+        false
+    }
+
     /// Delivers a message and returns the work that it took, which is 1 for an ordinary delivery.
     ///
     /// # Errors
@@ -177,7 +182,7 @@ impl Cursor {
         let mut reached = joint.reached.lock();
         reached.extend(self.except);
         visit(members, &mut self.next_member, work, recipients, |recipients, member| {
-            if !reached.insert(member.number) {
+            if recipients.is_muted(&member.handle) || !reached.insert(member.number) {
                 return Ok(1);
             }
             let offered = recipients.offer(member, message);

@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+#[cfg(feature = "websocket")]
+use super::encodings::Encodings;
 use crate::types::{BroadcastId, Group, NodeId};
 
 /// A broadcast as a member receives it. Cloning a message does not copy its payload.
@@ -38,6 +40,8 @@ struct Shared {
     size: usize,
     /// The broadcast also addresses other groups that this node holds.
     is_joint: bool,
+    #[cfg(feature = "websocket")]
+    encodings: Encodings,
 }
 
 /// Returns the bytes of a broadcast's payload, header names and header values.
@@ -56,7 +60,16 @@ impl Message {
     ) -> Self {
         let payload = payload.into();
         let size = content_size(&payload, &headers);
-        let shared = Shared { group: group.into(), payload, id, headers, size, is_joint: false };
+        let shared = Shared {
+            group: group.into(),
+            payload,
+            id,
+            headers,
+            size,
+            is_joint: false,
+            #[cfg(feature = "websocket")]
+            encodings: Encodings::default(),
+        };
         Self { shared: Arc::new(shared), gap: 0 }
     }
 
@@ -69,7 +82,7 @@ impl Message {
     }
 
     /// Returns the group, unless the broadcast addresses several groups on this node.
-    pub(super) fn sole_group(&self) -> Option<&Group> {
+    pub(crate) fn sole_group(&self) -> Option<&Group> {
         if self.shared.is_joint { None } else { Some(&self.shared.group) }
     }
 
@@ -86,6 +99,14 @@ impl Message {
         shared.size = content_size(&payload, &shared.headers);
         shared.payload = payload;
         shared.id.seq = seq;
+        #[cfg(feature = "websocket")]
+        shared.encodings.clear();
+    }
+
+    /// Returns the encodings that the local recipients of this broadcast share.
+    #[cfg(feature = "websocket")]
+    pub(crate) fn encodings(&self) -> &Encodings {
+        &self.shared.encodings
     }
 
     /// Returns the group that the message was sent to.

@@ -24,6 +24,8 @@
 //! * A member's *generation* numbers its join, in ascending order, so a range selects members by when they joined.
 
 mod admission;
+#[cfg(feature = "websocket")]
+mod encodings;
 mod fanout;
 mod gap;
 pub(crate) mod gaps;

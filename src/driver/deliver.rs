@@ -126,6 +126,10 @@ impl Recipients for DeliveryContext<'_> {
         member.prefetch();
     }
 
+    fn is_muted(&self, member: &Member) -> bool {
+        matches!(member.target(), Some(Target::Socket(socket)) if socket.is_muted(member.group()))
+    }
+
     #[inline(always)]
     fn offer(&mut self, member: &MemberRef<Member>, message: &Message) -> Result<usize, Time> {
         if let Some(Target::Mailbox(mailbox)) = member.handle.target() {

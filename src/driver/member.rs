@@ -30,6 +30,9 @@ pub(crate) enum Target {
     /// A bounded channel, the most common subscriber. It is stored inline, because fan-out to a large group
     /// is limited by cache misses.
     Channel(mpsc::Sender<Message>, PendingGap),
+    /// A client of the WebSocket layer. Like a mailbox, it keeps its own record of gaps.
+    #[cfg_attr(not(feature = "websocket"), allow(dead_code, reason = "only that layer has such members"))]
+    Socket(Arc<dyn SocketMember>),
     /// Any other subscriber.
     User {
         subscriber: Box<dyn Subscriber>,
@@ -37,6 +40,19 @@ pub(crate) enum Target {
         prompt: bool,
         gap: PendingGap,
     },
+}
+
+/// A client of the WebSocket layer, as a member of all its groups. No method blocks or panics.
+pub(crate) trait SocketMember: Send + Sync {
+    fn offer(&self, message: &Message) -> Offer;
+
+    fn tell(&self, gap: &Gap, group: &Group);
+
+    /// True if the client is in `group` only so that a removal finds it, and takes none of its broadcasts.
+    fn is_muted(&self, group: &Group) -> bool;
+
+    /// Leaves all groups and closes the socket, for `Muster::close_members`.
+    fn close(&self);
 }
 
 impl Target {
@@ -151,7 +167,7 @@ impl Member {
         let seen = match &self.0.target {
             Some(Target::Mailbox(mailbox)) => mailbox.prefetch(),
             Some(Target::Channel(channel, _)) => channel.capacity(),
-            Some(Target::User { .. }) | None => 0,
+            Some(Target::Socket(_) | Target::User { .. }) | None => 0,
         };
         black_box(seen);
     }
@@ -167,6 +183,7 @@ impl Member {
     ) -> (Offer, Option<Duration>) {
         let offer = match &self.0.target {
             Some(Target::Mailbox(mailbox)) => mailbox.offer(message, scheduler),
+            Some(Target::Socket(socket)) => socket.offer(message),
             Some(Target::Channel(channel, gap)) => self.call(channel, gap, message),
             Some(Target::User { subscriber, prompt: true, gap }) => self.call(&**subscriber, gap, message),
             Some(Target::User { subscriber, prompt: false, gap }) => {
@@ -182,6 +199,7 @@ impl Member {
     pub(crate) fn tell(&self, gap: &Gap) -> bool {
         match &self.0.target {
             Some(Target::Mailbox(mailbox)) => mailbox.push_gap(gap, self.group()),
+            Some(Target::Socket(socket)) => socket.tell(gap, self.group()),
             Some(Target::Channel(_, pending)) => pending.add(gap.missed()),
             Some(Target::User { subscriber, gap: pending, .. }) => {
                 pending.add(gap.missed());

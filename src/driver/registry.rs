@@ -44,8 +44,18 @@ struct Shard {
     /// Dropped when the first join of that generation ends, which wakes the joins that want to share it.
     /// Separate from the slots, because that is rare.
     deciding: BTreeMap<u64, watch::Sender<()>>,
-    /// The mailboxes of inboxes, by member number. They close with the scope, also if they are in no group.
-    inboxes: BTreeMap<u64, Arc<Mailbox>>,
+    /// The inboxes, by member number. They close with the scope, also if they are in no group.
+    inboxes: BTreeMap<u64, Arc<dyn RegisteredInbox>>,
+    /// The number of guards from `Muster::join_as` that each member has, by member number.
+    joined_as: BTreeMap<u64, usize>,
+}
+
+/// An inbox, as the registry and a removal need it.
+pub(crate) trait RegisteredInbox: Send + Sync {
+    fn mailbox(&self) -> Arc<Mailbox>;
+
+    /// Returns the groups that the inbox has joined or is joining. The caller must hold no lock of the registry.
+    fn groups(&self) -> Vec<Group>;
 }
 
 struct Slot {
@@ -163,26 +173,45 @@ impl Registry {
         self.shard(member.group(), member.id().number)
     }
 
-    /// Registers the mailbox of an inbox, so that it closes with the scope. Returns `false`, and adds nothing, if the
-    /// registry is closed.
-    pub(crate) fn add_inbox(&self, number: u64, mailbox: &Arc<Mailbox>) -> bool {
-        let Some(mut shard) = self.shards.get(number as usize % SHARDS).map(Mutex::lock) else {
-            return false;
-        };
-        !shard.closed && shard.inboxes.insert(number, mailbox.clone()).is_none()
+    /// Returns the shard that has the records of the member `number` which concern no single group.
+    #[allow(clippy::indexing_slicing, reason = "the index is a remainder of the number of shards")]
+    fn shard_of_number(&self, number: u64) -> &Mutex<Shard> {
+        &self.shards[number as usize % SHARDS]
+    }
+
+    /// Registers an inbox, so that it closes with the scope. Returns `false`, and adds nothing, if the registry is
+    /// closed.
+    pub(crate) fn add_inbox(&self, number: u64, inbox: Arc<dyn RegisteredInbox>) -> bool {
+        let mut shard = self.shard_of_number(number).lock();
+        !shard.closed && shard.inboxes.insert(number, inbox).is_none()
     }
 
     pub(crate) fn remove_inbox(&self, number: u64) {
-        let removed =
-            self.shards.get(number as usize % SHARDS).map(|shard| shard.lock().inboxes.remove(&number));
+        let removed = self.shard_of_number(number).lock().inboxes.remove(&number);
         drop(removed);
     }
 
-    /// True if the member with this number is an inbox.
-    pub(crate) fn is_inbox(&self, number: u64) -> bool {
-        self.shards
-            .get(number as usize % SHARDS)
-            .is_some_and(|shard| shard.lock().inboxes.contains_key(&number))
+    /// Returns the member with this number if it is an inbox.
+    pub(crate) fn inbox(&self, number: u64) -> Option<Arc<dyn RegisteredInbox>> {
+        self.shard_of_number(number).lock().inboxes.get(&number).cloned()
+    }
+
+    /// Counts a guard from `Muster::join_as`.
+    pub(crate) fn add_joined_as(&self, number: u64) {
+        *self.shard_of_number(number).lock().joined_as.entry(number).or_default() += 1;
+    }
+
+    /// Reverses [`Registry::add_joined_as`].
+    pub(crate) fn remove_joined_as(&self, number: u64) {
+        let joined_as = &mut self.shard_of_number(number).lock().joined_as;
+        if let Some(guards) = joined_as.remove(&number).filter(|guards| *guards > 1) {
+            joined_as.insert(number, guards - 1);
+        }
+    }
+
+    /// True if the member has a guard from `Muster::join_as`. Only a scan finds all groups of such a member.
+    pub(crate) fn has_joined_as(&self, number: u64) -> bool {
+        self.shard_of_number(number).lock().joined_as.contains_key(&number)
     }
 
     /// Returns the memberships in one shard of the members with these numbers.
@@ -302,7 +331,7 @@ impl Registry {
         for shard in &self.shards {
             let old = std::mem::replace(&mut *shard.lock(), Shard { closed: true, ..Shard::default() });
             members.extend(old.slots.into_iter().map(|slot| slot.member));
-            mailboxes.extend(old.inboxes.into_values());
+            mailboxes.extend(old.inboxes.values().map(|inbox| inbox.mailbox()));
         }
         for member in &members {
             if let Some(Target::Mailbox(mailbox)) = member.target() {

@@ -141,7 +141,7 @@ impl Stats {
     }
 
     /// Logs and counts a panic that was caught at `place`.
-    pub(super) fn record_panic(&self, place: &'static str, panicked: Panicked) {
+    pub(crate) fn record_panic(&self, place: &'static str, panicked: Panicked) {
         log_panic(place, panicked);
         self.panics.add(1);
     }

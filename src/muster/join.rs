@@ -213,7 +213,10 @@ impl Muster {
         if id.peer != *self.peer() {
             return Err(JoinError::ForeignMember { member: id, here: self.peer().clone() });
         }
-        self.join_target(group.into(), Some(id.number), Target::user(subscriber)).await
+        let mut membership =
+            self.join_target(group.into(), Some(id.number), Target::user(subscriber)).await?;
+        membership.mark_joined_as(self.driver());
+        Ok(membership)
     }
 
     /// Allocates a member id for use with [`Muster::join_as`].

@@ -46,6 +46,8 @@ pub struct Membership {
     group: Group,
     generation: u64,
     released: bool,
+    /// True if the guard counts in [`Registry::has_joined_as`](crate::driver::registry::Registry::has_joined_as).
+    is_joined_as: bool,
 }
 
 impl Membership {
@@ -75,6 +77,12 @@ impl Membership {
         member.filter(|member| member.generation() == self.generation)
     }
 
+    /// Records that the guard comes from `Muster::join_as`, until it is released.
+    pub(super) fn mark_joined_as(&mut self, driver: &Driver) {
+        self.is_joined_as = true;
+        driver.registry.add_joined_as(self.id.number);
+    }
+
     /// Makes the drop do nothing. The caller must call [`Driver::release`] instead.
     pub(super) fn forget(&mut self) {
         self.released = true;
@@ -87,6 +95,9 @@ impl Membership {
         }
         if let Some(driver) = self.driver.upgrade() {
             driver.release(&self.group, self.id.number, self.generation);
+            if self.is_joined_as {
+                driver.registry.remove_joined_as(self.id.number);
+            }
         }
     }
 }
@@ -173,6 +184,7 @@ async fn add_member(
             group: group.clone(),
             generation,
             released: false,
+            is_joined_as: false,
         };
         let begin = driver.registry.begin(&group, member_number, |generation| {
             let id = MemberId::new(driver.node.me().clone(), member_number);

@@ -31,7 +31,7 @@ use crate::node::Published;
 pub use broadcast::{BroadcastOptions, Decision, Delivery, MAX_HEADERS_LEN, Receipt};
 pub use inbox::{Inbox, InboxHandle};
 pub use join_guard::Membership;
-#[cfg(feature = "history")]
+#[cfg(any(feature = "history", feature = "websocket"))]
 pub(crate) use join_guard::join;
 pub use lifecycle::ShutdownReport;
 pub use manual_routing::FirstHop;

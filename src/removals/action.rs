@@ -55,7 +55,7 @@ async fn leave(driver: &Driver, members: &[Member], group: &Group) -> usize {
         if let Some(membership) = driver.registry.member(group, number)
             && driver.remove(&membership)
         {
-            if !driver.registry.is_inbox(number) {
+            if driver.registry.inbox(number).is_none() {
                 close_mailbox(&membership);
             }
             tell(&membership);
@@ -66,7 +66,7 @@ async fn leave(driver: &Driver, members: &[Member], group: &Group) -> usize {
     count
 }
 
-/// The closed members whose memberships have yet to end. Concurrent requests share one scan of the registry.
+/// The closed members whose further memberships only a scan of the registry finds. Concurrent requests share one scan.
 #[derive(Default)]
 pub(super) struct Closings {
     numbers: Mutex<BTreeSet<u64>>,
@@ -74,34 +74,60 @@ pub(super) struct Closings {
 }
 
 async fn close(driver: &Driver, closings: &Closings, members: &[Member]) -> usize {
-    // First, so that an inbox cannot join a group in a shard that the scan has passed.
+    let mut to_scan = Vec::new();
     for member in members {
-        close_mailbox(member);
-        coop::spend().await;
+        let number = member.id().number;
+        // Read first: a subscriber that is told of its removal may drop some of its guards.
+        if driver.registry.has_joined_as(number) {
+            to_scan.push(number);
+        }
+        end_membership(driver, member).await;
+        if let Some(inbox) = driver.registry.inbox(number) {
+            // Closed before its groups are listed, so that it cannot join another afterwards.
+            inbox.mailbox().close(ClosedReason::Removed);
+            for group in inbox.groups() {
+                if let Some(membership) = driver.registry.member(&group, number) {
+                    end_membership(driver, &membership).await;
+                }
+            }
+        }
     }
-    closings.numbers.lock().extend(members.iter().map(|member| member.id().number));
-    let _scan = closings.scan.lock().await;
-    let is_pending = |member: &Member| closings.numbers.lock().contains(&member.id().number);
-    if members.iter().any(is_pending) {
-        let numbers = std::mem::take(&mut *closings.numbers.lock());
-        end_memberships(driver, &numbers).await;
+    if !to_scan.is_empty() {
+        closings.end_memberships(driver, &to_scan).await;
     }
     members.len()
 }
 
-async fn end_memberships(driver: &Driver, numbers: &BTreeSet<u64>) {
-    for shard in 0..SHARDS {
-        for membership in driver.registry.memberships_in_shard(shard, numbers) {
-            close_mailbox(&membership);
-            if driver.remove(&membership) {
-                tell(&membership);
-            }
-            coop::spend().await;
+impl Closings {
+    /// Returns once a scan has ended all memberships of the members `numbers`.
+    async fn end_memberships(&self, driver: &Driver, numbers: &[u64]) {
+        self.numbers.lock().extend(numbers);
+        let _scan = self.scan.lock().await;
+        if !numbers.iter().any(|number| self.numbers.lock().contains(number)) {
+            return;
         }
-        if (shard + 1) % SHARDS_PER_TURN == 0 {
-            tokio::task::yield_now().await;
+        let numbers = std::mem::take(&mut *self.numbers.lock());
+        for shard in 0..SHARDS {
+            for membership in driver.registry.memberships_in_shard(shard, &numbers) {
+                end_membership(driver, &membership).await;
+            }
+            if (shard + 1) % SHARDS_PER_TURN == 0 {
+                tokio::task::yield_now().await;
+            }
         }
     }
+}
+
+/// Ends a membership, and closes the mailbox or the socket behind it.
+async fn end_membership(driver: &Driver, membership: &Member) {
+    close_mailbox(membership);
+    if let Some(Target::Socket(socket)) = membership.target() {
+        socket.close();
+    }
+    if driver.remove(membership) {
+        tell(membership);
+    }
+    coop::spend().await;
 }
 
 fn close_mailbox(member: &Member) {

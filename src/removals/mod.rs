@@ -74,10 +74,12 @@ impl Muster {
     /// | an [`Inbox`](crate::Inbox) | a gap for `from` with the cause [`Removed`](crate::GapCause::Removed); [`groups`](crate::InboxHandle::groups) |
     /// | a [`Subscription`](crate::Subscription) | closing with [`ClosedReason::Removed`](crate::ClosedReason::Removed) |
     /// | a [`Subscriber`](crate::Subscriber) | that gap, in `on_gap` |
+    /// | a client of the `websocket` layer | an event on its socket; its handler is told too |
     /// | a channel's sender or a closure | being dropped; [`Muster::is_local_member`] |
     ///
     /// **It prevents no rejoin**, and a join that is in progress may complete. So record a ban first, and check it
-    /// after each join as well as before. It ends no history subscription, presence entry or presence watcher.
+    /// after each join as well as before. It ends no history subscription, presence entry or presence watcher, except
+    /// those of a client of the `websocket` layer.
     ///
     /// # Errors
     /// Returns a [`RemovalError`] if a name is invalid, or this node is not part of the cluster. The nodes that did not
@@ -110,7 +112,10 @@ impl Muster {
     /// Removes the members of `group` from all their groups, on every node, like [`Muster::remove_members`].
     ///
     /// An inbox or a subscription closes with [`ClosedReason::Removed`](crate::ClosedReason::Removed): it yields its
-    /// buffered items and then ends. Each node with such members scans all its memberships; concurrent calls share a scan.
+    /// buffered items and then ends. A client of the `websocket` layer is disconnected.
+    ///
+    /// The cost is that of the members' own groups. Only for a member that has used [`Muster::join_as`] does its node
+    /// scan all memberships; concurrent calls share that scan.
     ///
     /// # Errors
     /// Returns the same errors as [`Muster::remove_members`].

@@ -118,8 +118,7 @@ pub(crate) fn health(driver: &Driver) -> Health {
         return Health { live, serving, started, safe_to_restart: Check::new(Vec::new()), majority: stopped };
     }
     let published = driver.node.published();
-    let mut serving = driver.obstacles();
-    ask_extensions(driver, HealthCheck::Serving, &mut serving);
+    let mut serving = obstacles_to_serving(driver);
     let mut restart = serving.clone();
     if published.draining {
         serving.push(Reason::Draining);
@@ -153,6 +152,26 @@ pub(crate) fn health(driver: &Driver) -> Health {
         safe_to_restart: Check::new(restart),
         majority: Check::new(majority),
     }
+}
+
+/// Evaluates only the check `serving`, whose cost does not grow with the partitions of the caches.
+#[cfg(feature = "websocket")]
+pub(crate) fn serving(driver: &Driver) -> Check {
+    if driver.is_stopped() {
+        return Check::new(vec![Reason::Stopped]);
+    }
+    let mut reasons = obstacles_to_serving(driver);
+    if driver.node.with_published(|published| published.draining) {
+        reasons.push(Reason::Draining);
+    }
+    Check::new(reasons)
+}
+
+/// Returns the reasons why a running node should get no traffic, apart from a drain.
+fn obstacles_to_serving(driver: &Driver) -> Vec<Reason> {
+    let mut reasons = driver.obstacles();
+    ask_extensions(driver, HealthCheck::Serving, &mut reasons);
+    reasons
 }
 
 /// Returns `true` if this node is about to become a voter of the scope, a cache or a service.

@@ -1,7 +1,7 @@
 //! Read-only views of a scope and its extensions.
 
 pub(crate) mod explain;
-mod health;
+pub(crate) mod health;
 pub(crate) mod links;
 pub(crate) mod metrics;
 pub(crate) mod report;

@@ -37,6 +37,8 @@ targets! {
     #[cfg(feature = "history")] history_record, 20_000, fuzz::history_record;
     #[cfg(feature = "http-api")] http_batch, 20_000, fuzz::http_batch;
     #[cfg(feature = "http-api")] http_query, 10_000, fuzz::http_query;
+    #[cfg(feature = "websocket")] websocket_frames, 20_000, fuzz::websocket_frames;
+    #[cfg(feature = "websocket")] websocket_json, 10_000, fuzz::websocket_json;
     #[cfg(feature = "presence")] presence_batch, 10_000, fuzz::presence_batch;
     #[cfg(feature = "consensus")] cache_strong, 5_000, fuzz::cache_strong;
     #[cfg(feature = "tcp")] tcp_preamble, 20_000, fuzz::tcp_preamble;

@@ -80,6 +80,10 @@ impl<G> Joining<G> {
         self.entries.contains_key(group)
     }
 
+    pub(super) fn groups(&self) -> impl Iterator<Item = &Group> {
+        self.entries.keys()
+    }
+
     /// Voids all joins of `group` that are in progress.
     pub(super) fn cancel(&mut self, group: &[u8]) -> Option<G> {
         let entry = self.entries.remove(group)?;

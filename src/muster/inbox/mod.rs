@@ -20,7 +20,7 @@ use super::subscription::{inspect, ready};
 use crate::delivery::{ClosedReason, Mailbox, MailboxOptions, Received};
 use crate::driver::Driver;
 use crate::driver::member::{Member, Target};
-use crate::driver::registry::Registry;
+use crate::driver::registry::{RegisteredInbox, Registry};
 use crate::error::JoinError;
 use crate::runtime::coop;
 use crate::runtime::sync::Mutex;
@@ -72,6 +72,18 @@ struct Shared {
     mailbox: Arc<Mailbox>,
     /// This lock comes before the registry's and the mailbox's.
     groups: Mutex<Groups>,
+}
+
+impl RegisteredInbox for Shared {
+    fn mailbox(&self) -> Arc<Mailbox> {
+        self.mailbox.clone()
+    }
+
+    fn groups(&self) -> Vec<Group> {
+        let groups = self.groups.lock();
+        let joined = groups.joined.iter().map(|joined| joined.0.group());
+        joined.chain(groups.joining.groups()).cloned().collect()
+    }
 }
 
 #[derive(Default)]
@@ -142,11 +154,13 @@ impl Eq for Joined {}
 impl Inbox {
     pub(super) fn new(driver: &Arc<Driver>, id: MemberId, options: MailboxOptions) -> Self {
         let mailbox = driver.deliveries.mailbox(options);
-        if !driver.registry.add_inbox(id.number, &mailbox) {
-            mailbox.close(if driver.is_stopped() { ClosedReason::Stopped } else { ClosedReason::Superseded });
-        }
         let shared = Shared { driver: Arc::downgrade(driver), id, mailbox, groups: Mutex::default() };
-        Self(InboxHandle(Arc::new(shared)))
+        let shared = Arc::new(shared);
+        if !driver.registry.add_inbox(shared.id.number, shared.clone()) {
+            let reason = if driver.is_stopped() { ClosedReason::Stopped } else { ClosedReason::Superseded };
+            shared.mailbox.close(reason);
+        }
+        Self(InboxHandle(shared))
     }
 
     /// Receives the next message or gap, in order of arrival.

@@ -70,6 +70,10 @@ pub(super) fn sample(driver: &Driver, view_changes: u64) -> Vec<Sample> {
     peers(&mut table, driver);
     traffic(&mut table, driver);
     requests(&mut table, driver);
+    #[cfg(feature = "websocket")]
+    if let Some(metrics) = crate::websocket::metrics::Totals::of(driver) {
+        sockets(&mut table, metrics);
+    }
     #[cfg(feature = "cache")]
     for service in
         driver.extension::<crate::owners::Services>().iter().flat_map(|services| services.samples())
@@ -89,6 +93,19 @@ pub(super) fn sample(driver: &Driver, view_changes: u64) -> Vec<Sample> {
             .retain(|sample| sample.kind == Kind::Counter || sample.labels.iter().any(is_live_check));
     }
     table.samples
+}
+
+/// Adds the metrics of the WebSocket layer.
+#[cfg(feature = "websocket")]
+fn sockets(table: &mut Table, metrics: &crate::websocket::metrics::Metrics) {
+    table.one(
+        "muster_websocket_clients",
+        "Clients whose socket or handler has not ended.",
+        metrics.clients(),
+    );
+    table.one("muster_websocket_queued_bytes", "Memory of the clients' queues.", metrics.queued_bytes());
+    table.one("muster_websocket_refused_total", "Connections that were refused.", metrics.refused());
+    table.by("muster_websocket_closed_total", "Connections that have ended.", "cause", &metrics.closed());
 }
 
 /// Adds the metrics of this node's status, health, view and groups.

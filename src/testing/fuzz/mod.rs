@@ -62,6 +62,8 @@ pub use crate::transport::nats::fuzz::nats_envelope;
 pub use crate::transport::tcp::fuzz::{tcp_preamble, tcp_records};
 #[cfg(feature = "tcp-no-provider")]
 pub use crate::transport::tcp::tls::fuzz::tls_pem;
+#[cfg(feature = "websocket")]
+pub use crate::websocket::fuzz::{websocket_frames, websocket_json};
 
 /// Fuzzes the frame decoder. The first byte selects the lane. A decoded head must survive a round trip.
 pub fn wire(input: &[u8]) -> bool {

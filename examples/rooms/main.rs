@@ -1,0 +1,149 @@
+//! The chat server of the rooms guide: rooms, direct messages, presence, typing, resume and kicks, on any number of nodes.
+
+use std::env;
+use std::time::Duration;
+
+use axum::extract::{Path, State};
+use axum::response::{Html, Response};
+use axum::{Router, routing::get, serve::ListenerExt};
+use muster_router::cache::{CacheConfig, KeyValue};
+use muster_router::history::{History, Start};
+use muster_router::websocket::{Action, BROWSER_MODULE, Client, Incoming, Request};
+use muster_router::websocket::{HandlerError as Error, SocketOptions, Sockets, Upgrade, json};
+use muster_router::{Muster, transport::tcp::TcpTransport};
+use serde_json::json;
+use tokio::net::TcpListener;
+
+#[derive(Clone)]
+struct App {
+    muster: Muster,
+    sockets: Sockets,
+    history: History,
+    /// For each room and banned user, the user who has kicked them.
+    bans: KeyValue<(String, String), String>,
+}
+
+/// The `data` of a client's `send`, such as `{"say":"hello"}` or `"typing"`.
+#[derive(serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Command {
+    Say(String),
+    Typing,
+    Kick(String),
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Error> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let listener = TcpListener::bind(env::var("HTTP").unwrap_or("127.0.0.1:8001".into())).await?;
+    let transport = TcpTransport::builder(env::var("NODE").unwrap_or("a".into()))
+        .listen(env::var("MESH").unwrap_or("127.0.0.1:7001".into()))
+        .seeds(env::var("SEEDS").ok())
+        .build()?;
+    let min_nodes = if env::var("SEEDS").is_ok() { 2 } else { 1 };
+    let muster = Muster::builder("chat").transport(transport).min_nodes(min_nodes).start().await?;
+    let served = serve(listener, &muster).await;
+    // No `?` before this line: a process that just exits looks like a crash to the other nodes.
+    muster.graceful_shutdown(Duration::from_secs(20)).await?;
+    served
+}
+
+async fn serve(listener: TcpListener, muster: &Muster) -> Result<(), Error> {
+    let options = SocketOptions::default().encoder(json::embed).leave_delay(Duration::from_secs(10));
+    let sockets = Sockets::new(muster, options)?;
+    let history = muster.history("messages").await?;
+    let bans = muster.cache(CacheConfig::new("chat")).await?.keyvalue("bans")?;
+    let routes = Router::new()
+        .route("/", get(Html(include_str!("index.html"))))
+        .route("/muster.js", get(([("content-type", "text/javascript")], BROWSER_MODULE)))
+        .route("/socket/{user}", get(connect))
+        .merge(sockets.probes())
+        .with_state(App { muster: muster.clone(), sockets: sockets.clone(), history, bans });
+    // Nagle's algorithm would delay small messages by 40 ms.
+    let listener = listener.tap_io(|tcp| drop(tcp.set_nodelay(true)));
+    tokio::select! {
+        served = axum::serve(listener, routes) => served?,
+        signal = stop_signal() => signal?,
+    }
+    Ok(sockets.stop(Duration::from_secs(8)).await?)
+}
+
+/// Waits for Ctrl-C or SIGTERM.
+async fn stop_signal() -> std::io::Result<()> {
+    #[cfg(unix)]
+    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    #[cfg(windows)]
+    let mut terminate = tokio::signal::windows::ctrl_close()?;
+    tokio::select! {
+        _ = terminate.recv() => Ok(()),
+        interrupted = tokio::signal::ctrl_c() => interrupted,
+    }
+}
+
+// AUTHORIZATION: this server believes the name in the URL. Take the user from your session instead.
+async fn connect(State(app): State<App>, Path(user): Path<String>, upgrade: Upgrade) -> Response {
+    app.sockets.clone().accept(upgrade, async move |mut client| {
+        // A kick finds all connections of a user through this group.
+        client.join(format!("user:{user}")).await?;
+        while let Some(incoming) = client.recv_json::<Request<Command>>().await {
+            // The other item is the notice of a kick, which the layer has carried out already.
+            let Incoming::Message(request) = incoming else { continue };
+            let result = handle(&app, &client, &user, &request).await;
+            client.reply(&request.key, result).await;
+        }
+        Ok(())
+    })
+}
+
+/// Handles one request. `room:NAME` is open to all. Anyone can write to `user:NAME`, but only that user can read it.
+async fn handle(app: &App, client: &Client, user: &str, request: &Request<Command>) -> Result<(), Error> {
+    let Request { room, key, .. } = request;
+    let start = request.position.map_or(Start::Last(50), Start::After);
+    let is_direct = room.starts_with("user:");
+    match &request.action {
+        Action::Join if *room == format!("user:{user}") => client.follow(&app.history, room, start).await?,
+        Action::Join if room.starts_with("room:") => {
+            check_ban(app, room, user).await?;
+            if let Err(error) = enter(app, client, user, room, start).await {
+                client.leave(room);
+                return Err(error);
+            }
+        }
+        // A client that left its user's group could not be kicked.
+        Action::Leave if !is_direct => drop(client.leave(room)),
+        Action::Send(Command::Say(text)) if is_direct || client.is_in(room) => {
+            let message = json!({ "from": user, "text": text }).to_string();
+            client.publish_once(&app.history, room, user, key, message).await?;
+        }
+        Action::Send(Command::Typing) if client.is_in(room) => {
+            client.broadcast_to_others(room, json!({ "typing": user }).to_string()).await?;
+        }
+        // AUTHORIZATION: here, anyone in a room can kick. Check that the user is a moderator.
+        Action::Send(Command::Kick(target)) if !is_direct && client.is_in(room) => {
+            app.bans.put(&(room.clone(), target.clone()), &user.to_owned()).await?;
+            let removal = app.muster.remove_members(format!("user:{target}"), room).await?;
+            if !removal.missing.is_empty() {
+                return Err("some servers have not answered; kick the user again later".into());
+            }
+        }
+        _ => return Err("you may not do that in this room".into()),
+    }
+    Ok(())
+}
+
+async fn enter(app: &App, client: &Client, user: &str, room: &str, start: Start) -> Result<(), Error> {
+    client.join(room).await?; // Who is typing.
+    // Again, because a kick just before the join has found nobody to remove.
+    check_ban(app, room, user).await?;
+    client.follow(&app.history, room, start).await?; // The messages, in one order.
+    client.track(room, user, "").await?; // Online until this client is gone.
+    client.watch(room).await?; // Who else is online.
+    Ok(())
+}
+
+async fn check_ban(app: &App, room: &str, user: &str) -> Result<(), Error> {
+    match app.bans.get(&(room.to_owned(), user.to_owned())).await? {
+        Some(kicker) => Err(format!("{kicker} has banned you from this room").into()),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,384 @@
+//! [`Client`] and [`ClientHandle`], through which a handler serves one client.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+
+use super::connection::Connection;
+use super::entering::Entering;
+use super::error::is_retryable;
+use super::state::{Account, Close, Encoding, Mode, prefix};
+use super::{ClientError, Event, Frame, HandlerError, Incoming, request};
+#[cfg(feature = "history")]
+use crate::history::{History, HistoryError, Start};
+use crate::muster::{BroadcastOptions, Receipt};
+use crate::runtime::coop;
+use crate::types::{Group, MemberId};
+
+/// The most bytes of an error's text that a client gets. A parser's error can repeat the whole message.
+const MAX_ERROR_LEN: usize = 300;
+
+/// One connected client, as its handler gets it from [`Sockets::accept`](super::Sockets::accept).
+///
+/// The handler receives the client's messages here. All other calls are those of [`ClientHandle`], which this
+/// dereferences to.
+pub struct Client(ClientHandle);
+
+/// Says what a client receives, and sends to it or in its name, from any task. Cheap to clone.
+///
+/// A handle does not keep the connection open. [`join`](Self::join), `follow`, `track` and `watch` all make the client a
+/// member of their group, so [`leave`](Self::leave) or a removal ends them together. They are cancel safe: a call that
+/// fails or is dropped leaves the client as it was.
+#[derive(Clone)]
+pub struct ClientHandle(Arc<Connection>);
+
+impl Client {
+    pub(super) fn new(connection: Arc<Connection>) -> Self {
+        Self(ClientHandle(connection))
+    }
+
+    /// Receives the client's next message, or the notice of its removal from a group.
+    ///
+    /// Returns `None` once the client has gone or the server is stopping, and the earlier messages have been received.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: if the future is dropped before it completes, no message is lost.
+    pub async fn recv(&mut self) -> Option<Incoming> {
+        poll_fn(|context| coop::poll_next(context, |context| self.0.0.poll_incoming(context))).await
+    }
+
+    /// Receives like [`Client::recv`], and decodes the message as JSON. [`Request`](super::Request) is the type of the
+    /// default format.
+    ///
+    /// A message that cannot be decoded is skipped, and the client gets an [`Event::Error`] with the cause.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn recv_json<T: DeserializeOwned>(&mut self) -> Option<Incoming<T>> {
+        loop {
+            let frame = match self.recv().await? {
+                Incoming::Message(frame) => frame,
+                Incoming::Removed(group) => return Some(Incoming::Removed(group)),
+            };
+            match serde_json::from_slice(frame.as_bytes()) {
+                Ok(message) => return Some(Incoming::Message(message)),
+                Err(error) => {
+                    let key = request::key_of(frame.as_bytes());
+                    let message = format!("invalid message: {error}");
+                    let message = prefix(&message, MAX_ERROR_LEN);
+                    self.0.0.notify(Event::Error { key: key.as_deref(), message, is_retryable: false });
+                }
+            }
+        }
+    }
+
+    /// Returns a handle for another task.
+    pub fn handle(&self) -> ClientHandle {
+        self.0.clone()
+    }
+}
+
+/// # What the client receives
+impl ClientHandle {
+    /// Sends the broadcasts of `group` to the client. Once this returns, it receives each of them or a gap.
+    ///
+    /// # Errors
+    /// * [`ClientError::Join`] for the same causes as [`Muster::join`](crate::Muster::join).
+    /// * [`ClientError::TooManyGroups`] at the limit of `max_groups`.
+    /// * [`ClientError::Closed`] if the connection is closed.
+    /// * [`ClientError::Removed`] if the client was removed from the group, and neither `recv` nor an earlier error has
+    ///   told the handler. A handler that knows of a removal can let the client in again.
+    pub async fn join(&self, group: impl Into<Group>) -> Result<(), ClientError> {
+        self.join_in_mode(group.into(), Mode::All).await
+    }
+
+    /// Joins `group` for the latest value of each key, such as prices or cursors.
+    ///
+    /// A broadcast's key is the value of the header `key_header`. With `None`, the whole group has one key. A newer
+    /// broadcast replaces a queued one with the same key, without a gap, so a slow client stays up to date. These values
+    /// have a queue limit of their own, and never displace the messages of other groups.
+    ///
+    /// Joining gives no initial values, and a fault or too many keys still give a gap. A broadcast is never replaced if
+    /// it lacks the header or goes to several groups.
+    ///
+    /// # Errors
+    /// The same as [`ClientHandle::join`].
+    pub async fn join_latest(
+        &self,
+        group: impl Into<Group>,
+        key_header: Option<&str>,
+    ) -> Result<(), ClientError> {
+        self.join_in_mode(group.into(), Mode::Latest(key_header.map(Arc::from))).await
+    }
+
+    async fn join_in_mode(&self, group: Group, mode: Mode) -> Result<(), ClientError> {
+        let layer = &self.0.layer;
+        let entering = Entering::begin(&self.0, &group).await?;
+        let now = layer.now();
+        entering.commit(|_| {}, |state| state.set_mode(&group, mode, now, &layer.options))
+    }
+
+    /// Sends the messages of `group` in `history` to the client, in order and with their positions, from `start` on.
+    ///
+    /// The client first gets [`Event::Following`]. If it falls behind, it is paused and catches up from the history, so
+    /// it misses a message only with a reset. A second call for the group replaces the first.
+    ///
+    /// # Errors
+    /// Those of [`ClientHandle::join`], and [`ClientError::History`] for those of [`History::subscribe`].
+    #[cfg(feature = "history")]
+    pub async fn follow(
+        &self,
+        history: &History,
+        group: impl Into<Group>,
+        start: Start,
+    ) -> Result<(), ClientError> {
+        Box::pin(super::history::follow(&self.0, history, group.into(), start)).await
+    }
+
+    /// Lists the client in the presence of `group` under `key`, such as its user's id, until it leaves or is gone.
+    ///
+    /// A client has one entry in a group. A second call replaces its metadata, or the entry if the key differs.
+    ///
+    /// # Errors
+    /// Those of [`ClientHandle::join`], and [`ClientError::Presence`] for those of
+    /// [`Muster::track`](crate::Muster::track).
+    #[cfg(feature = "presence")]
+    pub async fn track(
+        &self,
+        group: impl Into<Group>,
+        key: impl AsRef<str>,
+        meta: impl AsRef<[u8]>,
+    ) -> Result<(), ClientError> {
+        Box::pin(super::presence::track(&self.0, group.into(), key.as_ref(), meta.as_ref())).await
+    }
+
+    /// Sends the presence of `group` to the client: all entries, and then their changes up to four times a second.
+    ///
+    /// A client that falls behind gets all entries again. The list has the entries of the nodes that this one reaches;
+    /// those of the others join when they return.
+    ///
+    /// # Errors
+    /// Those of [`ClientHandle::join`], and [`ClientError::Presence`] for those of
+    /// [`Presence::watch`](crate::presence::Presence::watch).
+    #[cfg(feature = "presence")]
+    pub async fn watch(&self, group: impl Into<Group>) -> Result<(), ClientError> {
+        Box::pin(super::presence::watch(&self.0, group.into(), super::presence::Detail::List)).await
+    }
+
+    /// Watches like [`ClientHandle::watch`], but sends only the count. Each of the two calls replaces the other.
+    ///
+    /// # Errors
+    /// The same as [`ClientHandle::watch`].
+    #[cfg(feature = "presence")]
+    pub async fn watch_count(&self, group: impl Into<Group>) -> Result<(), ClientError> {
+        Box::pin(super::presence::watch(&self.0, group.into(), super::presence::Detail::Count)).await
+    }
+
+    /// Ends everything that the client has in `group` at once, and discards the group's queued frames. Returns `false`
+    /// if it had nothing there.
+    pub fn leave(&self, group: impl AsRef<[u8]>) -> bool {
+        let group = group.as_ref();
+        let Some(guards) = self.0.update(|state, _| state.leave(group)) else { return false };
+        guards.leave_now();
+        true
+    }
+
+    /// Returns `true` if the client has entered `group`, and has not left it, been removed or gone.
+    pub fn is_in(&self, group: impl AsRef<[u8]>) -> bool {
+        let group = group.as_ref();
+        self.0.update(|state, _| state.is_in(group))
+    }
+
+    /// Returns the client's id as a member, which is the same in all its groups.
+    pub fn id(&self) -> &MemberId {
+        &self.0.id
+    }
+}
+
+/// # Sending in the client's name
+///
+/// These calls fail with [`ClientError::Removed`] for a group from which the client was removed, until it enters the
+/// group again. They need no membership otherwise, and still work after a disconnect.
+impl ClientHandle {
+    /// Broadcasts `payload` to the members of `group`, except this client.
+    ///
+    /// # Errors
+    /// [`ClientError::Removed`], or [`ClientError::Broadcast`] for the errors of
+    /// [`Muster::broadcast`](crate::Muster::broadcast).
+    pub async fn broadcast_to_others(
+        &self,
+        group: impl Into<Group>,
+        payload: impl Into<Bytes>,
+    ) -> Result<Receipt, ClientError> {
+        self.broadcast_with(group, payload, BroadcastOptions::default().except(self.id().clone())).await
+    }
+
+    /// Broadcasts with `options`, such as a header for latest values. The client is left out only if they say so.
+    ///
+    /// # Errors
+    /// The same as [`ClientHandle::broadcast_to_others`].
+    pub async fn broadcast_with(
+        &self,
+        group: impl Into<Group>,
+        payload: impl Into<Bytes>,
+        options: BroadcastOptions,
+    ) -> Result<Receipt, ClientError> {
+        let group = self.check_sender(group.into())?;
+        Ok(Box::pin(self.0.layer.muster.broadcast_with(group, payload, options)).await?)
+    }
+
+    /// Appends `payload` to `group` in `history`.
+    ///
+    /// It returns no position, because a client that resumed from it would skip earlier messages that it has yet to
+    /// receive. A client that follows the group gets its own message in order, with its position. For clients that
+    /// repeat unconfirmed messages, as the browser module does, use [`ClientHandle::publish_once`].
+    ///
+    /// # Errors
+    /// [`ClientError::Removed`], or [`ClientError::History`] for the errors of [`History::publish`].
+    #[cfg(feature = "history")]
+    pub async fn publish(
+        &self,
+        history: &History,
+        group: impl Into<Group>,
+        payload: impl Into<Bytes>,
+    ) -> Result<(), ClientError> {
+        let group = self.check_sender(group.into())?;
+        Box::pin(history.publish(group, payload)).await?;
+        Ok(())
+    }
+
+    /// Publishes like [`ClientHandle::publish`], unless `sender` has used `key` in this group recently.
+    ///
+    /// `key` comes from the client, which repeats an unconfirmed message under it, on any node. `sender` comes from you,
+    /// and names the same user on each of its connections. One sender's keys never suppress another's messages.
+    ///
+    /// # Errors
+    /// [`ClientError::Removed`], or [`ClientError::History`] for the errors of [`History::publish_once`]. The key must
+    /// not be empty, and can have 254 bytes together with `sender`.
+    #[cfg(feature = "history")]
+    pub async fn publish_once(
+        &self,
+        history: &History,
+        group: impl Into<Group>,
+        sender: &str,
+        key: &str,
+        payload: impl Into<Bytes>,
+    ) -> Result<(), ClientError> {
+        let group = self.check_sender(group.into())?;
+        // No text contains the byte 0xff, so no two pairs give the same key.
+        let scoped_key = [sender.as_bytes(), &[0xff], key.as_bytes()].concat();
+        if key.is_empty() || scoped_key.len() > crate::history::MAX_KEY_LEN {
+            let max = crate::history::MAX_KEY_LEN.saturating_sub(sender.len() + 1);
+            return Err(HistoryError::KeyLength { given: key.len(), max }.into());
+        }
+        Box::pin(history.publish_once(group, scoped_key, payload)).await?;
+        Ok(())
+    }
+
+    fn check_sender(&self, group: Group) -> Result<Group, ClientError> {
+        self.0.update(|state, _| state.check_sender(&group))?;
+        Ok(group)
+    }
+}
+
+/// # Sending to the client, and closing
+impl ClientHandle {
+    /// Queues a frame for the client, as it is. Waits while earlier ones fill the queue, and never drops it.
+    ///
+    /// `Ok` means that the frame is written unless the connection ends first.
+    ///
+    /// # Errors
+    /// Returns [`ClientError::Closed`] if the connection is closing or closed.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: if the future is dropped before it completes, nothing was queued.
+    pub async fn send(&self, frame: impl Into<Frame>) -> Result<(), ClientError> {
+        let encoding = self.0.layer.encoder.frame(&frame.into());
+        self.send_encoded(&encoding).await
+    }
+
+    /// Tells the client the result of its request with this `key`: [`Event::Confirmation`] or [`Event::Error`].
+    ///
+    /// An empty key gets no confirmation, but an error. The client gets the error's text, so pass no error that is
+    /// secret. It is told to retry after a [retryable](ClientError::is_retryable) `ClientError`, and after a cache
+    /// call that has had no effect and may succeed later. If the client has gone, this does nothing, so that the handler
+    /// goes on with its remaining messages.
+    ///
+    /// # Cancel safety
+    /// The same as [`ClientHandle::send`].
+    pub async fn reply(&self, key: &str, result: Result<(), HandlerError>) {
+        let encoder = &self.0.layer.encoder;
+        let key = Some(key).filter(|key| !key.is_empty());
+        let encoding = match (result, key) {
+            (Ok(()), None) => return,
+            (Ok(()), Some(key)) => encoder.event(Event::Confirmation { key }),
+            (Err(error), key) => {
+                let is_retryable = is_retryable(&error);
+                let message = error.to_string();
+                encoder.event(Event::Error { key, message: prefix(&message, MAX_ERROR_LEN), is_retryable })
+            }
+        };
+        let _closed = self.send_encoded(&encoding).await;
+    }
+
+    async fn send_encoded(&self, encoding: &Encoding) -> Result<(), ClientError> {
+        // First, so that a call that is dropped here has queued nothing.
+        coop::spend().await;
+        let sent = self.0.until(|state, limits| match state.has_space(Account::Sends, limits) {
+            Ok(true) => {
+                state.send(encoding);
+                Some(Ok(()))
+            }
+            Ok(false) => None,
+            Err(closed) => Some(Err(closed)),
+        });
+        sent.await
+    }
+
+    /// Closes the connection after the queued frames. Does nothing if it is closing already.
+    ///
+    /// `code` tells the client [whether to reconnect](super::json#close-codes). `reason` is cut to 123 bytes.
+    ///
+    /// # Errors
+    /// Returns [`ClientError::CloseCode`] if the protocol does not allow `code`.
+    pub fn close(&self, code: u16, reason: &str) -> Result<(), ClientError> {
+        let close = Close::by_handler(code, reason).ok_or(ClientError::CloseCode { given: code })?;
+        self.0.update(|state, _| state.close(close));
+        Ok(())
+    }
+
+    /// Waits until the connection is ending, and returns its close code, or 1006 if it ends without one.
+    ///
+    /// It is for other tasks, and for a handler that expects no messages.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe: it only observes state.
+    pub async fn closed(&self) -> u16 {
+        let (_, code) = self.0.until(|state, _| state.end()).await;
+        code
+    }
+}
+
+impl Deref for Client {
+    type Target = ClientHandle;
+
+    fn deref(&self) -> &ClientHandle {
+        &self.0
+    }
+}
+
+impl fmt::Debug for ClientHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("id", self.id()).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}

@@ -1,0 +1,104 @@
+//! The errors of the WebSocket layer.
+
+use crate::error::{BroadcastError, JoinError};
+#[cfg(feature = "history")]
+use crate::history::HistoryError;
+#[cfg(feature = "presence")]
+use crate::presence::PresenceError;
+use crate::types::Group;
+
+/// The error of a handler, or of one request. `?` converts any error to it, and `"text".into()` makes one.
+pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The error returned by the methods of [`ClientHandle`](super::ClientHandle).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClientError {
+    /// The connection is closing or closed. Nothing was sent to the client, and it has entered no group.
+    #[error("the client's connection is closed")]
+    Closed,
+    /// The application has removed the client from this group. Nothing was sent to the group.
+    #[error("the client was removed from group {group}")]
+    #[non_exhaustive]
+    Removed {
+        /// The group.
+        group: Group,
+    },
+    /// The client is in [`max_groups`](super::SocketOptions::max_groups) groups already.
+    #[error("the client is in {max} groups already (max_groups); leave one first")]
+    #[non_exhaustive]
+    TooManyGroups {
+        /// The limit.
+        max: usize,
+    },
+    /// No close frame may carry this code. The connection stays open.
+    #[error("close code {given} is not allowed; expected 1000 to 1003, 1007 to 1014, or 3000 to 4999")]
+    #[non_exhaustive]
+    CloseCode {
+        /// The rejected code.
+        given: u16,
+    },
+    /// The client could not join a group.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// A broadcast has failed.
+    #[error(transparent)]
+    Broadcast(#[from] BroadcastError),
+    /// A call to a history has failed.
+    #[cfg(feature = "history")]
+    #[error(transparent)]
+    History(#[from] HistoryError),
+    /// A call to presence has failed.
+    #[cfg(feature = "presence")]
+    #[error(transparent)]
+    Presence(#[from] PresenceError),
+}
+
+impl ClientError {
+    /// Returns `true` if the client's request may succeed when it is repeated, on this node or on another.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Closed => true,
+            Self::Removed { .. } | Self::TooManyGroups { .. } | Self::CloseCode { .. } => false,
+            Self::Join(error) => !matches!(error, JoinError::Name(_)),
+            Self::Broadcast(error) => error.is_retryable() || *error == BroadcastError::Stopped,
+            #[cfg(feature = "history")]
+            Self::History(error) => is_history_retryable(error),
+            #[cfg(feature = "presence")]
+            Self::Presence(error) => !matches!(
+                error,
+                PresenceError::Name(_) | PresenceError::KeyLength { .. } | PresenceError::MetaLength { .. }
+            ),
+        }
+    }
+}
+
+/// True if a request that has failed with `error` should be repeated.
+pub(super) fn is_retryable(error: &HandlerError) -> bool {
+    #[cfg(feature = "cache")]
+    if let Some(error) = error.downcast_ref::<crate::cache::CacheError>() {
+        return error.is_retryable() && error.applied() == crate::cache::Applied::No;
+    }
+    error.downcast_ref().is_some_and(ClientError::is_retryable)
+}
+
+/// A node that stops fails its calls for good, but the client can repeat them on another.
+#[cfg(feature = "history")]
+fn is_history_retryable(error: &HistoryError) -> bool {
+    use crate::cache::CacheError::{Interrupted, Stopped};
+    match error {
+        HistoryError::Join(error) => !matches!(error, JoinError::Name(_)),
+        HistoryError::Superseded | HistoryError::Cache(Stopped | Interrupted) => true,
+        // The idempotency key makes it safe to repeat a publish whose outcome is unknown.
+        other => other.is_retryable() || other.applied() != crate::cache::Applied::No,
+    }
+}
+
+/// The error returned by [`Sockets::stop`](super::Sockets::stop). The connections are closed all the same.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the handlers of {handlers} clients were still running when the stop timed out")]
+#[non_exhaustive]
+pub struct StopTimeout {
+    /// The number of handlers that have not ended. They go on running.
+    pub handlers: usize,
+}

@@ -1,0 +1,61 @@
+//! The fuzz targets of the WebSocket layer.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::state::decoder::{Decoded, Decoder};
+use super::{Event, Frame, Request, json, request};
+use crate::delivery::Message;
+use crate::types::{BroadcastId, Incarnation, NodeId, Peer};
+
+const MAX_MESSAGE_BYTES: usize = 1024;
+
+/// Fuzzes the decoder of a client's frames. The first byte is the size of each read, which must not change the result.
+pub fn websocket_frames(input: &[u8]) -> bool {
+    let Some((read_size, bytes)) = input.split_first() else { return false };
+    let whole = decode(bytes, bytes.len());
+    assert_eq!(decode(bytes, usize::from(*read_size)), whole);
+    let (frames, _) = whole;
+    for frame in &frames {
+        assert!(!matches!(frame, Decoded::Message(message) if message.as_bytes().len() > MAX_MESSAGE_BYTES));
+    }
+    !frames.is_empty()
+}
+
+/// Returns the frames up to the first violation, and its close code.
+fn decode(bytes: &[u8], read_size: usize) -> (Vec<Decoded>, Option<u16>) {
+    let mut decoder = Decoder::default();
+    let mut frames = Vec::new();
+    for read in bytes.chunks(read_size.max(1)) {
+        decoder.extend(read);
+        loop {
+            match decoder.next(MAX_MESSAGE_BYTES) {
+                Ok(Some(frame)) => frames.push(frame),
+                Ok(None) => break,
+                Err(close) => return (frames, Some(close.code)),
+            }
+        }
+    }
+    (frames, None)
+}
+
+/// Fuzzes the decoder of a request. As a payload, the input must not alter the object around it.
+pub fn websocket_json(input: &[u8]) -> bool {
+    let Ok(node) = NodeId::new("a") else { return false };
+    let id = BroadcastId::new(Peer::new(node, Incarnation::MIN), 1);
+    let message = Message::new("lobby", input.to_vec(), id, Vec::new());
+    for encode in [json::encode, json::embed] {
+        let frame = encode(Event::Message(&message)).unwrap_or(Frame::Text(String::new()));
+        let fields: BTreeMap<String, &RawValue> =
+            serde_json::from_slice(frame.as_bytes()).unwrap_or_default();
+        let field = |name: &str| fields.get(name).map(|value| value.get());
+        assert_eq!(fields.len(), 3, "{frame:?}");
+        assert_eq!((field("type"), field("room")), (Some(r#""message""#), Some(r#""lobby""#)), "{frame:?}");
+    }
+    let key = request::key_of(input);
+    let Ok(request) = serde_json::from_slice::<Request<Value>>(input) else { return false };
+    assert!(key.is_none_or(|key| key == request.key));
+    true
+}

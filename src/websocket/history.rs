@@ -1,0 +1,250 @@
+//! Sends a history's messages to the clients that follow it.
+//!
+//! A room's *feed* is one subscription on this node. It encodes each message once, and queues it for all *live*
+//! followers. Any other follower is *catching up*: its own task reads a subscription of its own, as fast as its client.
+//!
+//! ```text
+//!   follow ──▶ catching up ── reaches the feed's position ──▶ live
+//!                   ▲                                          │
+//!                   └───────────── its queue is full ──────────┘
+//! ```
+//!
+//! A follower changes sides only under the feed's lock and at the feed's position, so it neither skips nor repeats a
+//! message.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{Notify, oneshot};
+
+use super::connection::{Connection, State};
+use super::entering::Entering;
+use super::hubs::{Hub, Hubs};
+use super::layer::{Layer, OwnedTask};
+use super::state::{Account, Close, Encoding};
+use super::{ClientError, Event};
+use crate::history::{History, HistoryEvent, HistorySubscription, Position, Start};
+use crate::runtime::sync::Mutex;
+use crate::types::Group;
+
+/// The wait before another attempt to subscribe, while the group is unavailable.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The deliveries after which a feed yields, about a millisecond of work.
+const DELIVERIES_PER_TURN: usize = 8192;
+
+/// The name of a history, and a group.
+type FeedKey = (String, Group);
+
+pub(super) type Feeds = Hubs<FeedKey, Feed>;
+
+#[derive(Default)]
+pub(super) struct Feed {
+    followers: Mutex<LiveFollowers>,
+    /// Notified when the position has changed.
+    advanced: Notify,
+}
+
+#[derive(Default)]
+struct LiveFollowers {
+    /// The position that all of them have reached. `None` until the feed has subscribed.
+    position: Option<Position>,
+    /// By the follower's number.
+    live: BTreeMap<u64, Live>,
+}
+
+struct Live {
+    connection: Arc<Connection>,
+    /// Tells the follower's task the position from which to catch up.
+    pause: oneshot::Sender<Position>,
+}
+
+/// The guard of one follower. The room holds it, and only that follower may queue the room's messages.
+pub(super) struct Following {
+    number: u64,
+    _task: OwnedTask,
+}
+
+pub(super) async fn follow(
+    connection: &Arc<Connection>,
+    history: &History,
+    group: Group,
+    start: Start,
+) -> Result<(), ClientError> {
+    static NUMBERS: AtomicU64 = AtomicU64::new(0);
+    let layer = &connection.layer;
+    let entering = Entering::begin(connection, &group).await?;
+    let subscription = history.subscribe(group.clone(), start).await?;
+    let first = layer.encoder.event(Event::Following { group: &group, position: subscription.position() });
+    let feed = layer.feeds.get_or_start((history.config().name.clone(), group.clone()), |feed| {
+        OwnedTask::spawn(&layer.muster, run_feed(feed, layer.clone(), history.clone(), group.clone()))
+    });
+    let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
+    let follower = Follower {
+        connection: connection.clone(),
+        history: history.clone(),
+        group: group.clone(),
+        feed,
+        number,
+    };
+    // The task must not queue a message before the first event, and the room needs the task's guard for that.
+    let (begin, begun) = oneshot::channel();
+    let task = OwnedTask::spawn(&layer.muster, follower.run(begun));
+    let mut following = Some(Following { number, _task: task });
+    entering.commit(
+        |guards| std::mem::swap(&mut guards.following, &mut following),
+        |state| state.push_to_room(&group, Account::History, &first),
+    )?;
+    drop(begin.send(Box::new(subscription)));
+    Ok(())
+}
+
+fn is_following(state: &State, group: &Group, number: u64) -> bool {
+    state.guards(group).and_then(|guards| guards.following.as_ref()).is_some_and(|own| own.number == number)
+}
+
+fn encode(layer: &Layer, group: &Group, event: &HistoryEvent) -> Encoding {
+    layer.encoder.event(match event {
+        HistoryEvent::Message(message) => Event::HistoryMessage { group, message },
+        HistoryEvent::Reset(reset) => Event::Reset { group, reset: *reset },
+    })
+}
+
+/// Subscribes, and tries again while the group is unavailable. Returns `None` if this node can no longer do so.
+async fn subscribe(history: &History, group: &Group, start: Start) -> Option<Box<HistorySubscription>> {
+    loop {
+        match Box::pin(history.subscribe(group.clone(), start)).await {
+            Ok(subscription) => return Some(Box::new(subscription)),
+            Err(error) if error.is_retryable() => tokio::time::sleep(RETRY_DELAY).await,
+            Err(_) => return None,
+        }
+    }
+}
+
+/// Until the feed has a position, and after it has ended, each follower reads by itself.
+async fn run_feed(feed: Arc<Feed>, layer: Arc<Layer>, history: History, group: Group) {
+    let Some(mut subscription) = subscribe(&history, &group, Start::Now).await else { return };
+    feed.followers.lock().position = Some(subscription.position());
+    feed.advanced.notify_waiters();
+    let mut deliveries = 0;
+    while let Some(event) = subscription.recv().await {
+        let encoding = encode(&layer, &group, &event);
+        deliveries += feed.deliver(&group, &encoding, event.position());
+        if deliveries >= DELIVERIES_PER_TURN {
+            deliveries = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+    let followers = std::mem::take(&mut *feed.followers.lock());
+    drop(followers);
+}
+
+impl Feed {
+    /// Queues an event for the live followers, and pauses those that have no space. Returns their number.
+    fn deliver(&self, group: &Group, encoding: &Encoding, position: Position) -> usize {
+        let mut followers = self.followers.lock();
+        let count = followers.live.len();
+        let mut full = Vec::new();
+        for (number, live) in &followers.live {
+            live.connection.update(|state, limits| {
+                if !state.fits(Account::History, limits) {
+                    full.push(*number);
+                } else if is_following(state, group, *number) {
+                    state.push_to_room(group, Account::History, encoding);
+                }
+            });
+        }
+        let previous = followers.position.replace(position);
+        for number in full {
+            if let (Some(live), Some(previous)) = (followers.live.remove(&number), previous) {
+                let _ended = live.pause.send(previous);
+            }
+        }
+        drop(followers);
+        self.advanced.notify_waiters();
+        count
+    }
+}
+
+/// The state of a follower's task.
+struct Follower {
+    connection: Arc<Connection>,
+    history: History,
+    group: Group,
+    feed: Arc<Hub<FeedKey, Feed>>,
+    number: u64,
+}
+
+impl Follower {
+    async fn run(self, begun: oneshot::Receiver<Box<HistorySubscription>>) {
+        let Ok(subscription) = begun.await else { return };
+        self.follow(subscription).await;
+        // The history has ended on this node, so the client must resume on another.
+        self.connection.update(|state, _| state.close(Close::stopping()));
+    }
+
+    /// Never returns `Some`. Returns `None` if the history or the connection has ended.
+    async fn follow(&self, mut subscription: Box<HistorySubscription>) -> Option<()> {
+        loop {
+            // Boxed, so that a live follower does not keep the memory of this future.
+            let paused = Box::pin(self.catch_up(subscription)).await?;
+            let position = paused.await.ok()?;
+            subscription = subscribe(&self.history, &self.group, Start::After(position)).await?;
+        }
+    }
+
+    /// Reads until the follower is live. Returns the receiver of the position at which the feed pauses it again.
+    async fn catch_up(
+        &self,
+        mut subscription: Box<HistorySubscription>,
+    ) -> Option<oneshot::Receiver<Position>> {
+        loop {
+            let has_space =
+                self.connection.until(|state, limits| match state.has_space(Account::History, limits) {
+                    Ok(true) => Some(true),
+                    Ok(false) => None,
+                    Err(_closed) => Some(false),
+                });
+            if !has_space.await {
+                return None;
+            }
+            // This subscription can be ahead of the feed's, so the feed's progress is a reason to try again too.
+            let advanced = self.feed.advanced.notified();
+            if let Some(paused) = self.go_live(subscription.position()) {
+                return Some(paused);
+            }
+            tokio::select! {
+                biased;
+                () = advanced => {}
+                event = subscription.recv() => self.push(&event?),
+            }
+        }
+    }
+
+    fn go_live(&self, position: Position) -> Option<oneshot::Receiver<Position>> {
+        let mut followers = self.feed.followers.lock();
+        if followers.position != Some(position) {
+            return None;
+        }
+        let (pause, paused) = oneshot::channel();
+        followers.live.insert(self.number, Live { connection: self.connection.clone(), pause });
+        Some(paused)
+    }
+
+    fn push(&self, event: &HistoryEvent) {
+        let encoding = encode(&self.connection.layer, &self.group, event);
+        self.connection.update(|state, _| {
+            if is_following(state, &self.group, self.number) {
+                state.push_to_room(&self.group, Account::History, &encoding);
+            }
+        });
+    }
+}
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        let live = self.feed.followers.lock().live.remove(&self.number);
+        drop(live);
+    }
+}

@@ -1,0 +1,62 @@
+//! One shared value for each key that is in use, such as the subscription that feeds all followers of a room.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::ops::Deref;
+use std::sync::{Arc, Weak};
+
+use super::layer::OwnedTask;
+use crate::runtime::sync::Mutex;
+
+type Table<K, T> = Mutex<HashMap<K, Weak<Hub<K, T>>>>;
+
+pub(super) struct Hubs<K: Eq + Hash, T>(Arc<Table<K, T>>);
+
+/// A shared value and the task that serves it. Both end with their last user.
+pub(super) struct Hub<K: Eq + Hash, T> {
+    key: K,
+    table: Arc<Table<K, T>>,
+    value: Arc<T>,
+    _task: OwnedTask,
+}
+
+impl<K: Eq + Hash, T> Default for Hubs<K, T> {
+    fn default() -> Self {
+        Self(Arc::default())
+    }
+}
+
+impl<K: Eq + Hash + Clone, T: Default> Hubs<K, T> {
+    /// Returns the hub of `key`. If there is none, `start` spawns the task of a new one.
+    pub(super) fn get_or_start(&self, key: K, start: impl FnOnce(Arc<T>) -> OwnedTask) -> Arc<Hub<K, T>> {
+        let mut table = self.0.lock();
+        if let Some(hub) = table.get(&key).and_then(Weak::upgrade) {
+            // Before `start` is dropped, with whatever it has captured.
+            drop(table);
+            return hub;
+        }
+        let value = Arc::<T>::default();
+        let task = start(value.clone());
+        let hub = Arc::new(Hub { key: key.clone(), table: self.0.clone(), value, _task: task });
+        table.insert(key, Arc::downgrade(&hub));
+        hub
+    }
+}
+
+impl<K: Eq + Hash, T> Deref for Hub<K, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
+
+impl<K: Eq + Hash, T> Drop for Hub<K, T> {
+    fn drop(&mut self) {
+        let mut table = self.table.lock();
+        // A new hub may have taken the key already.
+        if table.get(&self.key).is_some_and(|hub| hub.strong_count() == 0) {
+            table.remove(&self.key);
+        }
+    }
+}

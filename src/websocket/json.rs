@@ -1,0 +1,258 @@
+//! The default format, in which each frame is one JSON object. The [browser module](super::BROWSER_MODULE) speaks it.
+//!
+//! # From the server
+//!
+//! A client must ignore the types and fields that it does not know.
+//!
+//! | `type` | other fields | meaning |
+//! |---|---|---|
+//! | `message` | `room`, the payload, and `headers` if there are any | a broadcast |
+//! | `gap` | `room` (`null` for all), `missed` (0 if none may be) | Broadcasts are or may be missing, so reload. |
+//! | `following` | `room`, `position` | The room's history continues after this position. |
+//! | `history` | `room`, `position`, the payload, and `former` if a heal has moved the message | the history's next message |
+//! | `reset` | `room`, `position`, `cause` (`trimmed` or `lost`) | The history continues elsewhere. |
+//! | `presence` | `room`, `entries` | everyone in the room; replaces the list |
+//! | `presence_diff` | `room`, `joined` (new or changed entries), `left` (ids) | changes to that list |
+//! | `presence_count` | `room`, `keys`, `entries` | the numbers of users and of their connections |
+//! | `removed` | `room` (`null` for all) | The application has removed the client. |
+//! | `heartbeat` | `interval`, in milliseconds | The server is alive, and sends a frame at least this often. |
+//! | `ok` | `key` | The request has succeeded. |
+//! | `error` | `key` (`null` if unknown), `error`, `retry` | It has failed. If `retry` is true, repeat it under the same key. |
+//!
+//! A *payload* is one of three fields: `text` if it is UTF-8, and otherwise `base64`. With [`embed`], a payload that is
+//! JSON is the value of `data`. A presence entry has `id`, `key`, and its metadata as a payload. In names and headers,
+//! U+FFFD replaces bytes that are not UTF-8.
+//!
+//! **The last `position` that a client has received for a room is safe to resume from**, on any node. A confirmation
+//! carries none, because earlier messages of other senders may still be on their way. The sender receives its own
+//! message in its place instead.
+//!
+//! # From the client
+//!
+//! [`Request`](super::Request) decodes these. They do only what the handler then does.
+//!
+//! | `type` | other fields | asks to |
+//! |---|---|---|
+//! | `join` | `room`, and `position` to resume from | receive the room |
+//! | `leave` | `room` | stop receiving it |
+//! | `send` | `room`, `data` (any JSON value) | pass the application's own message to the handler |
+//!
+//! Each may have a `key`, a string that the `ok` or `error` repeats. Draw it at random, and repeat a request only within
+//! the history's `idempotency_window`, which is two minutes by default.
+//!
+//! # Close codes
+//!
+//! | code | cause | reconnect |
+//! |---|---|---|
+//! | 1000 | The handler has returned `Ok`. | no |
+//! | 1002, 1007, 1009 | The client has broken the protocol, or sent invalid UTF-8 or too large a message. | no |
+//! | 1008 | [`close_members`](crate::Muster::close_members) has closed the client. | no |
+//! | 1003, 4000 to 4999 | free for [`close`](super::ClientHandle::close) | no |
+//! | 1011 | The handler has failed or panicked. | yes |
+//! | 1012 | The server is stopping. | yes |
+//! | 1013 | The server is full or not ready, the client is silent or slow, or its handler does not receive. | yes |
+//! | 3000 to 3999 | free for `close` | yes |
+//! | any other, or no close frame | The network or a proxy has ended the connection. | yes |
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::Serialize;
+use serde_json::value::RawValue;
+
+use super::{Event, Frame};
+use crate::delivery::Message;
+#[cfg(feature = "history")]
+use crate::history::Position;
+#[cfg(feature = "presence")]
+use crate::presence::Entry;
+use crate::types::Group;
+
+/// Encodes an event in the default format. Every payload is quoted, so a text that looks like JSON stays a text.
+pub fn encode(event: Event<'_>) -> Option<Frame> {
+    to_frame(event, Payload::quoted)
+}
+
+/// Encodes like [`encode`], but passes a payload that is JSON on as the value of `data`, without quoting it again.
+///
+/// Choose it with `SocketOptions::default().encoder(json::embed)` if your payloads are JSON. Each payload is checked,
+/// so none can alter the object around it.
+pub fn embed(event: Event<'_>) -> Option<Frame> {
+    to_frame(event, Payload::embedded)
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Payload<'a> {
+    Data(&'a RawValue),
+    Text(&'a str),
+    Base64(String),
+}
+
+type ToPayload = fn(&[u8]) -> Payload<'_>;
+
+impl Payload<'_> {
+    fn quoted(bytes: &[u8]) -> Payload<'_> {
+        match str::from_utf8(bytes) {
+            Ok(text) => Payload::Text(text),
+            Err(_) => Payload::Base64(STANDARD.encode(bytes)),
+        }
+    }
+
+    fn embedded(bytes: &[u8]) -> Payload<'_> {
+        match Payload::quoted(bytes) {
+            Payload::Text(text) => serde_json::from_str(text).map_or(Payload::Text(text), Payload::Data),
+            other => other,
+        }
+    }
+}
+
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+enum Object<'a> {
+    Message {
+        room: Cow<'a, str>,
+        #[serde(flatten)]
+        payload: Payload<'a>,
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        headers: BTreeMap<&'a str, Cow<'a, str>>,
+    },
+    Gap {
+        room: Option<Cow<'a, str>>,
+        missed: u64,
+    },
+    #[cfg(feature = "history")]
+    Following {
+        room: Cow<'a, str>,
+        position: Position,
+    },
+    #[cfg(feature = "history")]
+    History {
+        room: Cow<'a, str>,
+        position: Position,
+        #[serde(flatten)]
+        payload: Payload<'a>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        former: Option<Position>,
+    },
+    #[cfg(feature = "history")]
+    Reset {
+        room: Cow<'a, str>,
+        position: Position,
+        cause: String,
+    },
+    #[cfg(feature = "presence")]
+    Presence {
+        room: Cow<'a, str>,
+        entries: Vec<EntryObject<'a>>,
+    },
+    #[cfg(feature = "presence")]
+    PresenceDiff {
+        room: Cow<'a, str>,
+        joined: Vec<EntryObject<'a>>,
+        left: Vec<String>,
+    },
+    #[cfg(feature = "presence")]
+    PresenceCount {
+        room: Cow<'a, str>,
+        keys: usize,
+        entries: usize,
+    },
+    Removed {
+        room: Option<Cow<'a, str>>,
+    },
+    Heartbeat {
+        interval: u128,
+    },
+    Ok {
+        key: &'a str,
+    },
+    Error {
+        key: Option<&'a str>,
+        error: &'a str,
+        retry: bool,
+    },
+}
+
+#[cfg(feature = "presence")]
+#[derive(Serialize)]
+struct EntryObject<'a> {
+    id: String,
+    key: &'a str,
+    #[serde(flatten)]
+    meta: Payload<'a>,
+}
+
+fn to_frame(event: Event<'_>, to_payload: ToPayload) -> Option<Frame> {
+    let object = match event {
+        Event::Message(message) => Object::Message {
+            room: name(message.group()),
+            payload: to_payload(message.payload()),
+            headers: headers(message),
+        },
+        Event::Gap { group, missed } => Object::Gap { room: group.map(name), missed },
+        #[cfg(feature = "history")]
+        Event::Following { group, position } => Object::Following { room: name(group), position },
+        #[cfg(feature = "history")]
+        Event::HistoryMessage { group, message } => Object::History {
+            room: name(group),
+            position: message.position(),
+            payload: to_payload(message.payload()),
+            former: message.former_position(),
+        },
+        #[cfg(feature = "history")]
+        Event::Reset { group, reset } => {
+            Object::Reset { room: name(group), position: reset.position(), cause: reset.cause().to_string() }
+        }
+        #[cfg(feature = "presence")]
+        Event::Presence { group, entries } => {
+            Object::Presence { room: name(group), entries: entry_objects(entries, to_payload) }
+        }
+        #[cfg(feature = "presence")]
+        Event::PresenceDiff { group, joined, left } => Object::PresenceDiff {
+            room: name(group),
+            joined: entry_objects(joined, to_payload),
+            left: left.iter().map(|entry| entry.id().to_string()).collect(),
+        },
+        #[cfg(feature = "presence")]
+        Event::PresenceCount { group, keys, entries } => {
+            Object::PresenceCount { room: name(group), keys, entries }
+        }
+        Event::Removed { group } => Object::Removed { room: group.map(name) },
+        Event::Heartbeat { interval } => Object::Heartbeat { interval: interval.as_millis() },
+        Event::Confirmation { key } => Object::Ok { key },
+        Event::Error { key, message, is_retryable } => {
+            Object::Error { key, error: message, retry: is_retryable }
+        }
+    };
+    // This cannot fail, because every key of a map is a string.
+    serde_json::to_string(&object).ok().map(Frame::Text)
+}
+
+fn name(group: &Group) -> Cow<'_, str> {
+    String::from_utf8_lossy(group.as_bytes())
+}
+
+/// Of several headers with one name, the first counts, as in [`Message::header`].
+fn headers(message: &Message) -> BTreeMap<&str, Cow<'_, str>> {
+    let mut headers = BTreeMap::new();
+    for (name, value) in message.headers() {
+        headers.entry(name.as_str()).or_insert_with(|| String::from_utf8_lossy(value));
+    }
+    headers
+}
+
+#[cfg(feature = "presence")]
+fn entry_objects(entries: &[Entry], to_payload: ToPayload) -> Vec<EntryObject<'_>> {
+    let mut objects = Vec::with_capacity(entries.len());
+    for entry in entries {
+        objects.push(EntryObject {
+            id: entry.id().to_string(),
+            key: entry.key(),
+            meta: to_payload(entry.meta()),
+        });
+    }
+    objects
+}

@@ -1,0 +1,94 @@
+//! The state that all clients of a [`Sockets`](super::Sockets) share. Its tasks end with the last handle or client.
+
+use std::sync::{Arc, Weak};
+
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+
+use super::SocketOptions;
+use super::admission::{Admission, Stage};
+use super::encoder::Encoder;
+use super::metrics::{Metrics, Totals};
+use super::state::Close;
+use super::writer::Writer;
+use crate::driver::ScopeState;
+use crate::muster::Muster;
+use crate::node::Time;
+use crate::types::MemberId;
+
+pub(super) struct Layer {
+    pub(super) muster: Muster,
+    pub(super) options: SocketOptions,
+    pub(super) encoder: Encoder,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) admission: Admission,
+    #[cfg(feature = "history")]
+    pub(super) feeds: super::history::Feeds,
+    #[cfg(feature = "presence")]
+    pub(super) rosters: super::presence::Rosters,
+    /// Never empty.
+    writers: Box<[Arc<Writer>]>,
+    _tasks: Vec<OwnedTask>,
+}
+
+/// A task that is aborted when this is dropped.
+pub(super) struct OwnedTask(AbortHandle);
+
+impl OwnedTask {
+    pub(super) fn spawn(muster: &Muster, task: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(muster.driver().runtime.spawn(task).abort_handle())
+    }
+}
+
+impl Drop for OwnedTask {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl Layer {
+    pub(super) fn start(muster: &Muster, options: SocketOptions) -> Arc<Self> {
+        let driver = muster.driver();
+        let metrics = Totals::start(driver);
+        let workers = driver.runtime.metrics().num_workers().max(1);
+        let writers: Box<[Arc<Writer>]> = (0..workers).map(|_| Arc::default()).collect();
+        Arc::new_cyclic(|this| {
+            let mut tasks =
+                vec![OwnedTask::spawn(muster, close_with_scope(this.clone(), driver.state.subscribe()))];
+            for writer in &writers {
+                tasks.push(OwnedTask::spawn(muster, writer.clone().run(driver.clone())));
+            }
+            Self {
+                muster: muster.clone(),
+                encoder: Encoder::new(options.encode.clone(), metrics.memory.clone(), driver.clone()),
+                options,
+                metrics,
+                admission: Admission::default(),
+                #[cfg(feature = "history")]
+                feeds: Default::default(),
+                #[cfg(feature = "presence")]
+                rosters: Default::default(),
+                writers,
+                _tasks: tasks,
+            }
+        })
+    }
+
+    pub(super) fn now(&self) -> Time {
+        self.muster.driver().now()
+    }
+
+    pub(super) fn writer_of(&self, client: &MemberId) -> &Writer {
+        &self.writers[client.number as usize % self.writers.len()]
+    }
+}
+
+/// Closes all clients once the scope has stopped or is superseded, because they would receive nothing more.
+async fn close_with_scope(layer: Weak<Layer>, mut scope: watch::Receiver<ScopeState>) {
+    drop(scope.wait_for(|scope| scope.stopped || scope.superseded).await);
+    let Some(layer) = layer.upgrade() else { return };
+    layer.admission.advance(Stage::Stopping);
+    for connection in layer.admission.connections() {
+        connection.update(|state, _| state.close(Close::stopping()));
+    }
+}

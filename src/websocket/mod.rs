@@ -1,0 +1,124 @@
+//! WebSocket clients as members of groups, followers of histories and users in presence.
+//!
+//! [`Sockets`] accepts a client and runs your handler for it. The handler says what the client receives, and handles
+//! its messages. The layer does the rest: encoding, writing, heartbeats, slow clients, limits, removals and stopping.
+//! The [rooms guide](crate::guide::rooms) builds a whole chat with it.
+//!
+//! # Examples
+//! ```
+//! use axum::extract::{Path, State};
+//! use axum::{Router, response::Response, routing::get};
+//! use muster_router::websocket::{Frame, Incoming, SocketOptions, Sockets, Upgrade};
+//!
+//! async fn connect(State(sockets): State<Sockets>, Path(room): Path<String>, upgrade: Upgrade) -> Response {
+//!     // Check here that the user may enter the room.
+//!     sockets.accept(upgrade, async move |mut client| {
+//!         client.join(&room).await?;
+//!         // The loop ends when the client has gone or is removed from the room.
+//!         while let Some(Incoming::Message(frame)) = client.recv().await {
+//!             if let Frame::Text(text) = frame {
+//!                 client.broadcast_to_others(&room, text).await?;
+//!             }
+//!         }
+//!         Ok(())
+//!     })
+//! }
+//! # use muster_router::{Muster, transport::memory::Network};
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let muster = Muster::builder("rooms").transport(Network::new().node("a")).start().await?;
+//!
+//! let sockets = Sockets::new(&muster, SocketOptions::default())?;
+//! let routes = Router::new().route("/rooms/{room}", get(connect)).merge(sockets.probes());
+//! let app: Router = routes.with_state(sockets);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Set `TCP_NODELAY` on the listener's connections, as the guide does. Otherwise small frames can wait for 40 ms.
+//!
+//! # Authorization
+//!
+//! The handler owns it. A client joins, publishes or tracks nothing unless the handler makes that call. A page of
+//! another origin is refused unless you [allow it](SocketOptions::allow_origin).
+//!
+//! # Formats
+//!
+//! By default, each [`Event`] is a [JSON object](json), which [`BROWSER_MODULE`] understands. An
+//! [encoder](SocketOptions::encoder) of your own can give any other text or binary format.
+//!
+//! # Slow clients
+//!
+//! A slow client delays no other. **It receives everything or is told**, in the way that fits each kind of traffic.
+//! Each kind has its own [limit](SocketOptions::max_queued_bytes), so none displaces another.
+//!
+//! | traffic | when the client falls behind |
+//! |---|---|
+//! | [`join`](ClientHandle::join) | Broadcasts are dropped, and it gets a gap in their place. |
+//! | [`join_latest`](ClientHandle::join_latest) | A newer value replaces the queued one of its key, without a gap. |
+//! | `follow` | It is paused, and catches up from the history. It gets a reset if messages have been trimmed by then. |
+//! | `watch` | It skips changes, and then gets the whole list again. |
+//! | [`send`](ClientHandle::send), [`reply`](ClientHandle::reply) | The call waits. |
+//!
+//! The layer can replace only the values that it still holds. A TCP socket can buffer megabytes, which on Linux the
+//! setting `net.ipv4.tcp_notsent_lowat` limits.
+//!
+//! # The end of a connection
+//!
+//! | event | effect |
+//! |---|---|
+//! | The client's network vanishes. | It answers no ping, and is closed 30 to 45 s later. Any byte from it counts as an answer, and so does the progress of a blocked write. |
+//! | Its socket takes no byte for 45 s. | It is disconnected. |
+//! | The handler leaves 64 KiB of messages unread. | Reading pauses, and so does the wait for an answer. After a minute, the client is closed. |
+//! | [`remove_members`](crate::Muster::remove_members) | It leaves that group at once, however far behind it is. The group's queued frames are discarded, except one that is half written. The client and its handler are told, and its later sends to the group fail. |
+//! | [`close_members`](crate::Muster::close_members) | The same for all its groups, and it is closed. Its unread messages are discarded. |
+//! | [`Sockets::stop`], or the scope stops | It is closed with a code that makes it reconnect. |
+//!
+//! A closed client leaves its groups and presence at once. [`json`](json#close-codes) lists the close codes.
+
+// `sockets` admits a client (`admission`, `upgrade`) and starts its `task`, which reads the stream and polls the
+// handler. `state` makes all decisions about one client, and `connection` holds that state under a lock. The router's
+// fan-out, `history` and `presence` add frames to its queue, and a `writer` empties the queues of many clients.
+mod admission;
+mod client;
+mod connection;
+mod encoder;
+mod entering;
+mod error;
+mod event;
+#[cfg(feature = "testing")]
+pub(crate) mod fuzz;
+mod guards;
+#[cfg(feature = "history")]
+mod history;
+#[cfg(any(feature = "history", feature = "presence"))]
+mod hubs;
+pub mod json;
+mod layer;
+pub(crate) mod metrics;
+mod options;
+mod origins;
+#[cfg(feature = "presence")]
+mod presence;
+mod probes;
+mod request;
+mod sockets;
+mod state;
+mod stream;
+mod task;
+mod upgrade;
+mod writer;
+
+pub use client::{Client, ClientHandle};
+pub use error::{ClientError, HandlerError, StopTimeout};
+pub use event::{Event, Frame, Incoming};
+pub use options::SocketOptions;
+pub use request::{Action, Request};
+pub use sockets::Sockets;
+pub use upgrade::Upgrade;
+
+/// The source of a JavaScript module for browsers that speaks the [default format](json). It has no dependencies.
+///
+/// It reconnects, notices a silent server, resumes each room, repeats an unconfirmed message under its key, and keeps
+/// the presence list. Serve it as `text/javascript`, or copy `src/websocket/muster.js`, whose header describes its calls.
+pub const BROWSER_MODULE: &str = include_str!("muster.js");

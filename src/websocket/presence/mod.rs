@@ -1,0 +1,169 @@
+//! Lists clients in presence, and sends a room's presence to the clients that watch it.
+//!
+//! Each watched room has one task on this node, with one watcher. It collects the changes in a [`Roster`], and sends
+//! them to its [`Audience`] as one *batch*. The first change after a quiet time goes out at once.
+
+mod audience;
+mod roster;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+use self::audience::Audience;
+use self::roster::Roster;
+use super::ClientError;
+use super::connection::{Connection, State};
+use super::entering::Entering;
+use super::hubs::{Hub, Hubs};
+use super::layer::{Layer, OwnedTask};
+use crate::presence::{PresenceError, Tracked, WatchOptions, Watcher};
+use crate::runtime::sync::Mutex;
+use crate::types::Group;
+
+/// The least time between two batches.
+const BATCH_INTERVAL: Duration = Duration::from_millis(250);
+/// The most events of the watcher in one batch, so that a constant stream of them cannot hold it back.
+const MAX_BATCH_EVENTS: usize = 1 << 16;
+
+pub(super) type Rosters = Hubs<Group, Requests>;
+
+/// The part of a room's presence that a client gets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Detail {
+    List,
+    Count,
+}
+
+/// The changes to its audience that a room's task has yet to apply.
+#[derive(Default)]
+pub(super) struct Requests {
+    pending: Mutex<Vec<Change>>,
+    has_pending: Notify,
+}
+
+enum Change {
+    Add(u64, Arc<Connection>, Detail),
+    Remove(u64),
+}
+
+impl Requests {
+    fn push(&self, change: Change) {
+        self.pending.lock().push(change);
+        self.has_pending.notify_one();
+    }
+}
+
+/// The guard of one watching client. The room holds it, and only that viewer gets the room's batches.
+pub(super) struct Watching {
+    number: u64,
+    hub: Arc<Hub<Group, Requests>>,
+}
+
+impl Drop for Watching {
+    fn drop(&mut self) {
+        self.hub.push(Change::Remove(self.number));
+    }
+}
+
+pub(super) async fn track(
+    connection: &Arc<Connection>,
+    group: Group,
+    key: &str,
+    meta: &[u8],
+) -> Result<(), ClientError> {
+    let entering = Entering::begin(connection, &group).await?;
+    let existing = connection.update(|state, _| state.guards(&group)?.tracked.clone());
+    if let Some(existing) = existing.filter(|existing| existing.key == key) {
+        existing.update(meta)?;
+        return entering.commit(|_| {}, |_| {});
+    }
+    let tracked = connection.layer.muster.track(group.clone(), key, meta).await?;
+    let mut entry = Some(Arc::new(OwnEntry { key: key.to_owned(), tracked: Mutex::new(Some(tracked)) }));
+    let result = entering.commit(|guards| std::mem::swap(&mut guards.tracked, &mut entry), |_| {});
+    // It is the entry that was replaced, or the new one if the room has ended.
+    if let Some(unused) = entry {
+        unused.leave_now();
+    }
+    result
+}
+
+/// A client's presence entry. It is shared, so that it can be updated outside the client's lock.
+pub(super) struct OwnEntry {
+    key: String,
+    tracked: Mutex<Option<Tracked>>,
+}
+
+impl OwnEntry {
+    fn update(&self, meta: &[u8]) -> Result<(), PresenceError> {
+        self.tracked.lock().as_ref().map_or(Ok(()), |tracked| tracked.update(meta))
+    }
+
+    /// Removes the entry, and makes watchers skip their leave delay.
+    pub(super) fn leave_now(&self) {
+        let tracked = self.tracked.lock().take();
+        if let Some(tracked) = tracked {
+            tracked.leave_now();
+        }
+    }
+}
+
+pub(super) async fn watch(
+    connection: &Arc<Connection>,
+    group: Group,
+    detail: Detail,
+) -> Result<(), ClientError> {
+    static NUMBERS: AtomicU64 = AtomicU64::new(0);
+    let layer = &connection.layer;
+    let entering = Entering::begin(connection, &group).await?;
+    // Starting a watcher also brings the room's earlier one up to date. This one is dropped if there is one.
+    let options = WatchOptions::default().leave_delay(layer.options.leave_delay);
+    let watcher = layer.muster.presence(group.clone()).watch_with(options).await?;
+    let hub = layer.rosters.get_or_start(group.clone(), |requests| {
+        OwnedTask::spawn(&layer.muster, run(requests, layer.clone(), watcher))
+    });
+    let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
+    let mut watching = Some(Watching { number, hub: hub.clone() });
+    entering.commit(
+        |guards| std::mem::swap(&mut guards.watching, &mut watching),
+        // Under the client's lock, so that the guard's drop cannot come first.
+        |_| hub.push(Change::Add(number, connection.clone(), detail)),
+    )
+}
+
+fn is_watching(state: &State, group: &Group, number: u64) -> bool {
+    state.guards(group).and_then(|guards| guards.watching.as_ref()).is_some_and(|own| own.number == number)
+}
+
+/// The task of a watched room. If its watcher ends, so has the scope, which closes all clients.
+async fn run(requests: Arc<Requests>, layer: Arc<Layer>, mut watcher: Watcher) {
+    let mut roster = Roster::default();
+    let mut audience = Audience::default();
+    loop {
+        // Before the events, so that a new client's snapshot has every change from before its call.
+        let changes = std::mem::take(&mut *requests.pending.lock());
+        for change in changes {
+            match change {
+                Change::Add(number, connection, detail) => audience.add(number, connection, detail),
+                Change::Remove(number) => audience.remove(number),
+            }
+        }
+        for event in std::iter::from_fn(|| watcher.try_recv()).take(MAX_BATCH_EVENTS) {
+            roster.apply(event);
+        }
+        if audience.send_batch(&mut roster, watcher.group(), &layer.encoder) {
+            tokio::time::sleep(BATCH_INTERVAL).await;
+            continue;
+        }
+        tokio::select! {
+            biased;
+            () = requests.has_pending.notified() => {}
+            event = watcher.recv() => match event {
+                Some(event) => roster.apply(event),
+                None => return,
+            },
+        }
+    }
+}

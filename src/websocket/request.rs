@@ -1,0 +1,90 @@
+//! A client's request in the default format.
+
+use serde::{Deserialize, Deserializer, de};
+
+#[cfg(feature = "history")]
+use crate::history::Position;
+
+/// A client's request in the [default format](super::json#from-the-client), for
+/// [`Client::recv_json`](super::Client::recv_json). `T` is the type of the application's own messages.
+///
+/// It is only what the client asks for. The handler checks that the client may do it, does it, and calls
+/// [`reply`](super::ClientHandle::reply).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Request<T> {
+    /// The room that the client has named.
+    pub room: String,
+    /// The key that the reply repeats. It is empty if the client wants no confirmation.
+    pub key: String,
+    /// The position from which a joining client wants to resume.
+    #[cfg(feature = "history")]
+    pub position: Option<Position>,
+    /// The operation.
+    pub action: Action<T>,
+}
+
+/// The operation of a [`Request`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action<T> {
+    /// The client wants to receive the room.
+    Join,
+    /// The client wants to stop receiving it.
+    Leave,
+    /// The application's own message.
+    Send(T),
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Kind {
+    Join,
+    Leave,
+    Send,
+}
+
+/// The fields of all requests. With a tagged enum, serde would buffer `data`, which fails for some types.
+#[derive(Deserialize)]
+#[serde(expecting = "an object with the fields `type` and `room`")]
+struct Fields<T> {
+    #[serde(rename = "type")]
+    kind: Kind,
+    room: String,
+    key: Option<String>,
+    #[cfg(feature = "history")]
+    position: Option<Position>,
+    #[serde(default = "Option::default", deserialize_with = "present", bound = "T: Deserialize<'de>")]
+    data: Option<T>,
+}
+
+/// Keeps a `null` for `T` to decode, which `Option` would take for a missing field.
+fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Request<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let fields = Fields::<T>::deserialize(deserializer)?;
+        let action = match fields.kind {
+            Kind::Join => Action::Join,
+            Kind::Leave => Action::Leave,
+            Kind::Send => Action::Send(fields.data.ok_or_else(|| de::Error::missing_field("data"))?),
+        };
+        Ok(Self {
+            room: fields.room,
+            key: fields.key.unwrap_or_default(),
+            #[cfg(feature = "history")]
+            position: fields.position,
+            action,
+        })
+    }
+}
+
+/// Returns the key of a message that could not be decoded as a whole, so that the error can name it.
+pub(super) fn key_of(message: &[u8]) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Keyed {
+        key: String,
+    }
+    serde_json::from_slice::<Keyed>(message).ok().map(|keyed| keyed.key)
+}

@@ -1,0 +1,183 @@
+//! [`Sockets`], the handle of the WebSocket layer.
+
+use std::fmt;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::admission::{Permit, Stage};
+use super::layer::Layer;
+use super::state::Close;
+use super::stream::{BoxedStream, SharedStream};
+use super::task::{self, Handler};
+use super::{Client, HandlerError, SocketOptions, StopTimeout, Upgrade, probes};
+use crate::config::ConfigError;
+use crate::muster::Muster;
+use crate::runtime::coop;
+
+/// The longest time between the stops of two clients, so that a server with few of them stops quickly.
+const MAX_STOP_STEP: Duration = Duration::from_millis(100);
+
+/// Serves the WebSocket clients of one node. See the [module documentation](super).
+///
+/// Create one at start-up, and clone it into axum's state. Like a clone of the [`Muster`], it keeps the scope running,
+/// and so does each client.
+#[derive(Clone)]
+pub struct Sockets(Arc<Layer>);
+
+impl Sockets {
+    /// Creates the layer for this node. Its tasks run on the scope's runtime.
+    ///
+    /// # Errors
+    /// Returns a [`ConfigError`] that names the first invalid option.
+    pub fn new(muster: &Muster, options: SocketOptions) -> Result<Self, ConfigError> {
+        options.validate()?;
+        Ok(Self(Layer::start(muster, options)))
+    }
+
+    /// Answers a request to open a WebSocket, and runs `handler` for the client in a task of its own.
+    ///
+    /// The response has status 403 for a page of [another origin](SocketOptions::allow_origin), and 503 if the server
+    /// is full, stopping or not yet [serving](crate::Health#structfield.serving). The handler then does not run.
+    ///
+    /// The handler is never cancelled. After a disconnect, it receives the client's remaining messages and then `None`.
+    /// When it ends, the client receives the queued frames and is closed: with code 1000 after `Ok`, and with 1011
+    /// after an error or a panic.
+    pub fn accept<H, F>(&self, upgrade: Upgrade, handler: H) -> Response
+    where
+        H: FnOnce(Client) -> F + Send + 'static,
+        F: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        self.accept_boxed(upgrade, Box::new(|client| Box::pin(handler(client))))
+    }
+
+    fn accept_boxed(&self, upgrade: Upgrade, handler: Handler) -> Response {
+        if !upgrade.is_allowed_by(&self.0.options.origins) {
+            self.0.metrics.count_refusal();
+            let text = "the page's origin is not this server's Host; see SocketOptions::allow_origin\n";
+            return (StatusCode::FORBIDDEN, text).into_response();
+        }
+        let permit = match Permit::acquire(&self.0) {
+            Ok(permit) => permit,
+            Err(refusal) => {
+                // A refused client must not keep a file descriptor.
+                let headers = [(header::CONNECTION, "close"), (header::RETRY_AFTER, "1")];
+                return (StatusCode::SERVICE_UNAVAILABLE, headers, format!("{refusal}\n")).into_response();
+            }
+        };
+        let (response, upgraded) = upgrade.complete();
+        tokio::spawn(async move {
+            if let Some(stream) = upgraded.await {
+                task::run(permit, stream, handler).await;
+            }
+        });
+        response
+    }
+
+    /// Serves a client on a stream whose WebSocket handshake is complete, for frameworks other than axum and for tests.
+    ///
+    /// The future completes once the connection and the handler have ended; spawn it, as dropping it ends both. The
+    /// caller checks the origin. A client that [`Sockets::accept`] would refuse with status 503 gets close code 1013.
+    pub fn serve<S, H, F>(&self, stream: S, handler: H) -> impl Future<Output = ()> + Send + use<S, H, F>
+    where
+        S: AsyncRead + AsyncWrite + Send + 'static,
+        H: FnOnce(Client) -> F + Send + 'static,
+        F: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        serve_boxed(self.0.clone(), Box::pin(stream), Box::new(|client| Box::pin(handler(client))))
+    }
+
+    /// Returns a router with the [probes](crate::guide::operations#probes) `/live`, `/serving`, `/started` and
+    /// `/safe-to-restart`, and with `/metrics` for Prometheus. Merge it into your own.
+    ///
+    /// A probe answers with status 200, or with 503 and its reasons. The routes need no authorization, so keep them from
+    /// the public at your proxy, or serve them on another port.
+    pub fn probes<S: Clone + Send + Sync + 'static>(&self) -> Router<S> {
+        probes::router(self.0.clone())
+    }
+
+    /// Makes `/serving` fail, while clients are still accepted.
+    ///
+    /// A load balancer sends new clients until it has noticed that. So behind one, call this on SIGTERM, and
+    /// [`Sockets::stop`] a few seconds later.
+    pub fn announce_stop(&self) {
+        self.0.admission.advance(Stage::Announced);
+    }
+
+    /// Refuses new clients, closes the others with code 1012, and waits for their handlers. Call it before
+    /// [`Muster::graceful_shutdown`].
+    ///
+    /// The clients are stopped one after another, over [`spread`](SocketOptions::spread) or half of `timeout`, whichever
+    /// is less. Each handler receives the messages that have arrived and then `None`. Its client is closed when it
+    /// returns, or 2 s later at most, so a running publish is finished and confirmed.
+    ///
+    /// # Errors
+    /// Returns [`StopTimeout`] if handlers are still running after `timeout`.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, new clients stay refused, and some of the others stay connected. It can be called again.
+    pub async fn stop(&self, timeout: Duration) -> Result<(), StopTimeout> {
+        let admission = &self.0.admission;
+        admission.advance(Stage::Stopping);
+        let spread = self.0.options.spread.min(timeout / 2);
+        let stopped = async {
+            self.stop_clients(spread).await;
+            admission.until_empty().await;
+        };
+        if tokio::time::timeout(timeout, stopped).await.is_ok() {
+            return Ok(());
+        }
+        let now = self.0.now();
+        for connection in admission.connections() {
+            connection.update(|state, _| state.abort(Close::stopping(), now));
+        }
+        match admission.running_handlers() {
+            0 => Ok(()),
+            handlers => Err(StopTimeout { handlers }),
+        }
+    }
+
+    async fn stop_clients(&self, spread: Duration) {
+        let connections = self.0.admission.connections();
+        let step = MAX_STOP_STEP.min(spread / u32::try_from(connections.len()).unwrap_or(u32::MAX).max(1));
+        let mut due = tokio::time::Instant::now();
+        for connection in connections {
+            if due > tokio::time::Instant::now() {
+                tokio::time::sleep_until(due).await;
+            }
+            let now = self.0.now();
+            connection.update(|state, _| state.stop(now));
+            due += step;
+            coop::spend().await;
+        }
+    }
+}
+
+async fn serve_boxed(layer: Arc<Layer>, stream: BoxedStream, handler: Handler) {
+    match Permit::acquire(&layer) {
+        Ok(permit) => task::run(permit, stream, handler).await,
+        Err(refusal) => {
+            // One attempt is enough, because nothing else has been written to the stream.
+            let frame = Close::refused(refusal.to_string()).encode();
+            drop(SharedStream::new(stream).write(
+                &mut Context::from_waker(Waker::noop()),
+                frame.bytes(),
+                true,
+            ));
+        }
+    }
+}
+
+impl fmt::Debug for Sockets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Sockets")
+            .field("node", self.0.muster.peer())
+            .field("options", &self.0.options)
+            .finish()
+    }
+}

@@ -1,0 +1,112 @@
+//! The ways in which a connection ends, with their close codes (RFC 6455, section 7.4).
+
+use std::borrow::Cow;
+
+/// The cause for which the metrics count the end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The client has closed the connection, or its stream has failed.
+    Client,
+    /// The handler has returned `Ok` or called `close`.
+    Handler,
+    /// The handler has failed or stopped receiving, or the encoder could not encode a gap.
+    Error,
+    BadInput,
+    /// The client has answered no ping.
+    Silent,
+    /// The client has stopped reading.
+    Slow,
+    Removed,
+    Stop,
+}
+
+impl Cause {
+    /// Each cause with its label in the metrics.
+    pub(crate) const LABELS: [(Self, &str); 8] = [
+        (Self::Client, "client"),
+        (Self::Handler, "handler"),
+        (Self::Error, "error"),
+        (Self::BadInput, "bad_input"),
+        (Self::Silent, "silent"),
+        (Self::Slow, "slow"),
+        (Self::Removed, "removed"),
+        (Self::Stop, "stop"),
+    ];
+}
+
+/// The code that stands for a connection that ended without a close frame. No frame may carry it.
+pub(crate) const ABNORMAL: u16 = 1006;
+
+/// The content of a close frame, and the cause for sending it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Close {
+    pub(crate) cause: Cause,
+    pub(crate) code: u16,
+    pub(crate) reason: Cow<'static, str>,
+}
+
+impl Close {
+    fn new(cause: Cause, code: u16, reason: impl Into<Cow<'static, str>>) -> Self {
+        Self { cause, code, reason: reason.into() }
+    }
+
+    /// Returns `None` if no close frame may carry `code`.
+    pub(crate) fn by_handler(code: u16, reason: &str) -> Option<Self> {
+        let is_valid = matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999);
+        is_valid.then(|| Self::new(Cause::Handler, code, reason.to_owned()))
+    }
+
+    pub(crate) fn finished() -> Self {
+        Self::new(Cause::Handler, 1000, "")
+    }
+
+    /// The answer to a client's close frame.
+    pub(super) fn echo(code: Option<u16>) -> Self {
+        Self::new(Cause::Client, code.unwrap_or(1000), "")
+    }
+
+    pub(super) fn protocol_error(reason: &str) -> Self {
+        Self::new(Cause::BadInput, 1002, reason.to_owned())
+    }
+
+    pub(super) fn invalid_text() -> Self {
+        Self::new(Cause::BadInput, 1007, "a text is not valid UTF-8")
+    }
+
+    pub(super) fn removed() -> Self {
+        Self::new(Cause::Removed, 1008, "the server has removed this client")
+    }
+
+    pub(super) fn too_large(reason: String) -> Self {
+        Self::new(Cause::BadInput, 1009, reason)
+    }
+
+    pub(crate) fn error(reason: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(Cause::Error, 1011, reason)
+    }
+
+    pub(crate) fn stopping() -> Self {
+        Self::new(Cause::Stop, 1012, "the server is stopping")
+    }
+
+    pub(super) fn silent() -> Self {
+        Self::new(Cause::Silent, 1013, "the client has answered no ping")
+    }
+
+    pub(super) fn slow() -> Self {
+        Self::new(Cause::Slow, 1013, "the client does not read its messages")
+    }
+
+    pub(super) fn input_unread() -> Self {
+        Self::new(Cause::Error, 1013, "the server has not read the client's messages for a minute")
+    }
+
+    pub(crate) fn refused(reason: String) -> Self {
+        Self::new(Cause::Stop, 1013, reason)
+    }
+
+    /// Returns the close frame as it is written to a socket.
+    pub(crate) fn encode(&self) -> super::Encoded {
+        super::Encoded::close(self.code, &self.reason)
+    }
+}

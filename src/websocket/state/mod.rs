@@ -1,0 +1,596 @@
+//! All decisions about one client: its queue, its rooms, its limits and its timers. Sans-IO.
+//!
+//! ```text
+//!          stop              handler ends, or 2 s            close frames exchanged,
+//!   Open ───────▶ Stopping ───────────────────────▶ Closing ───────────────────────▶ Closed
+//!     │                                               ▲        or a timeout            ▲
+//!     ├─ close, bad input, silence, a removal ────────┘                                │
+//!     └─ the stream ends or fails ─────────────────────────────────────────────────────┘
+//! ```
+//!
+//! Invariant: a frame for a room either reaches the stream, or the client gets a gap, a snapshot, the room's removal or
+//! a close frame instead. The exceptions are a replaced latest value, and the frames of a room that the handler leaves.
+
+mod batch;
+mod close;
+pub(super) mod decoder;
+mod encoded;
+mod input;
+mod limits;
+mod output;
+mod queue;
+mod rooms;
+mod timers;
+
+use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_128_with_seed;
+
+pub(super) use self::batch::Batch;
+pub(super) use self::close::{ABNORMAL, Cause, Close};
+use self::decoder::Decoded;
+pub(super) use self::encoded::{Encoded, Encoding, Memory, prefix};
+use self::input::Input;
+pub(super) use self::limits::Limits;
+use self::output::Output;
+pub(super) use self::output::{Turn, Written};
+pub(super) use self::queue::Account;
+use self::queue::{Key, Missed};
+use self::rooms::Rooms;
+pub(super) use self::rooms::{Mode, RoomId};
+use self::timers::{Timer, Timers};
+use super::{ClientError, Incoming, SocketOptions};
+use crate::delivery::{Gap, Message};
+use crate::node::Time;
+use crate::types::Group;
+
+/// A client is closed when a ping is due and this many are unanswered.
+const MAX_UNANSWERED_PINGS: u8 = 2;
+/// The time that the handler of a stopping server has to finish and confirm the client's last messages.
+const STOP_GRACE: Duration = Duration::from_secs(2);
+/// The wait for the client's close frame. Dropping a TCP socket earlier could reset it, and discard its last bytes.
+const LINGER: Duration = Duration::from_secs(5);
+/// The time that an aborted client has to take its close frame.
+const ABORT_LINGER: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    Open,
+    /// The client's further messages are discarded. It still receives, so that its last ones can be confirmed.
+    Stopping,
+    /// Nothing is added to the queue, and the close frame follows it.
+    Closing,
+    Closed,
+}
+
+/// The parties that must be woken after an input.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Wakes {
+    /// The client must be added to its writer's list.
+    pub(super) writer: bool,
+    /// The client's task has a new deadline, can read again, or must clean up.
+    pub(super) task: bool,
+    /// [`ClientState::poll_incoming`] has a result.
+    pub(super) receiver: bool,
+    /// The queue has shrunk or the phase has changed.
+    pub(super) waiters: bool,
+}
+
+/// The state of one client. `G` holds the guards of one room.
+///
+/// The methods are grouped by their callers: the client's task, the writer, the fan-outs and the handler. After any
+/// of them, the caller carries out [`ClientState::take_wakes`].
+pub(super) struct ClientState<G> {
+    phase: Phase,
+    input: Input,
+    output: Output,
+    rooms: Rooms<G>,
+    timers: Timers,
+    unanswered_pings: u8,
+    has_peer_closed: bool,
+    /// The cause and the code of the end, from `Closing` on.
+    end: Option<(Cause, u16)>,
+    /// True after `close_members`.
+    is_expelled: bool,
+    has_waiters: bool,
+    /// Random. It seeds the hash of keys, and chooses the delay of possible gaps.
+    seed: u64,
+    wakes: Wakes,
+}
+
+// Getters and effects.
+impl<G: Default> ClientState<G> {
+    pub(super) fn new(now: Time, options: &SocketOptions, seed: u64) -> Self {
+        let mut timers = Timers::default();
+        timers.set(Timer::Ping, now + options.ping_interval);
+        Self {
+            phase: Phase::Open,
+            input: Input::default(),
+            output: Output::default(),
+            rooms: Rooms::new(),
+            timers,
+            unanswered_pings: 0,
+            has_peer_closed: false,
+            end: None,
+            is_expelled: false,
+            has_waiters: false,
+            seed,
+            wakes: Wakes::default(),
+        }
+    }
+
+    /// True once the stream must be dropped.
+    pub(super) fn is_closed(&self) -> bool {
+        self.phase == Phase::Closed
+    }
+
+    /// Returns the cause and the close code once the client's messages have ended.
+    pub(super) fn end(&self) -> Option<(Cause, u16)> {
+        let stopping = (Cause::Stop, Close::stopping().code);
+        if self.phase == Phase::Stopping { Some(stopping) } else { self.end }
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.output.queue.heap_bytes()
+    }
+
+    pub(super) fn take_wakes(&mut self) -> Wakes {
+        let mut wakes = std::mem::take(&mut self.wakes);
+        wakes.writer = self.output.take_needs_writer();
+        wakes.waiters = wakes.waiters && std::mem::take(&mut self.has_waiters);
+        wakes
+    }
+
+    /// Asks for the next [`Wakes::waiters`].
+    pub(super) fn add_waiter(&mut self) {
+        self.has_waiters = true;
+    }
+
+    fn accepts_frames(&self) -> bool {
+        self.phase < Phase::Closing
+    }
+}
+
+// The client's task: reading and timers.
+impl<G: Default> ClientState<G> {
+    pub(super) fn wants_bytes(&self) -> bool {
+        !self.is_closed() && self.input.wants_bytes()
+    }
+
+    pub(super) fn handle_bytes(&mut self, bytes: &[u8], now: Time, options: &SocketOptions) {
+        // A part of a large frame counts too, because the client cannot send a pong before the frame's end.
+        self.unanswered_pings = 0;
+        self.input.handle_bytes(bytes, now, options);
+        self.decode(now, options);
+    }
+
+    /// Handles the frames that have arrived, as far as the limits allow.
+    pub(super) fn decode(&mut self, now: Time, options: &SocketOptions) {
+        while !self.is_closed() {
+            let decoded = match self.input.decode(now, options) {
+                Ok(Some(decoded)) => decoded,
+                Ok(None) => return,
+                Err(violation) => return self.close(violation),
+            };
+            self.unanswered_pings = 0;
+            match decoded {
+                Decoded::Message(message) if self.phase == Phase::Open => {
+                    self.input.push(message, now, options);
+                    self.wakes.receiver = true;
+                }
+                Decoded::Ping(payload) if self.accepts_frames() => self.output.pong(&payload),
+                Decoded::Message(_) | Decoded::Ping(_) | Decoded::Other => {}
+                Decoded::Close(_) if self.output.has_written_close() => self.handle_disconnect(),
+                Decoded::Close(code) => {
+                    self.has_peer_closed = true;
+                    self.abort(Close::echo(code), now);
+                }
+            }
+        }
+    }
+
+    /// The stream has ended or failed.
+    pub(super) fn handle_disconnect(&mut self) {
+        self.end.get_or_insert((Cause::Client, ABNORMAL));
+        self.output.end();
+        self.enter(Phase::Closed);
+    }
+
+    /// Returns the time at which to call [`ClientState::handle_timeout`].
+    pub(super) fn poll_timeout(&self, options: &SocketOptions) -> Option<Time> {
+        let deadlines = [self.timers.next(), self.input.throttled_until(), self.stall_deadline(options)];
+        deadlines.into_iter().chain([self.input_deadline()]).flatten().min()
+    }
+
+    /// Handles the expired timers. Returns `true` if a heartbeat is due.
+    pub(super) fn handle_timeout(&mut self, now: Time, options: &SocketOptions) -> bool {
+        let has_expired = |deadline: Option<Time>| deadline.is_some_and(|deadline| deadline <= now);
+        if has_expired(self.stall_deadline(options)) {
+            // No close frame could be written.
+            self.end.get_or_insert((Cause::Slow, ABNORMAL));
+            self.handle_disconnect();
+        }
+        if self.timers.take_expired(Timer::Drop, now) {
+            self.handle_disconnect();
+        }
+        if self.timers.take_expired(Timer::Stop, now) {
+            self.abort(Close::stopping(), now);
+        }
+        if has_expired(self.input_deadline()) {
+            self.close(Close::input_unread());
+        }
+        if self.timers.take_expired(Timer::PossibleGap, now) {
+            self.push_gap(RoomId::NONE, None, 0);
+        }
+        self.timers.take_expired(Timer::Ping, now) && self.handle_ping_timer(now, options)
+    }
+
+    /// Counts pings and not time, so that a pause of this process closes no client.
+    fn handle_ping_timer(&mut self, now: Time, options: &SocketOptions) -> bool {
+        if !self.accepts_frames() {
+            return false;
+        }
+        if self.input.is_full() {
+            // The answers wait in the socket.
+            self.unanswered_pings = 0;
+        }
+        if self.unanswered_pings >= MAX_UNANSWERED_PINGS {
+            self.abort(Close::silent(), now);
+            return false;
+        }
+        self.unanswered_pings += 1;
+        self.timers.set(Timer::Ping, now + options.ping_interval);
+        self.output.ping();
+        self.output.queue.release_memory();
+        // Queued frames show the client as well that the server is alive.
+        self.output.queue.is_empty()
+    }
+
+    fn stall_deadline(&self, options: &SocketOptions) -> Option<Time> {
+        self.output.blocked_since().map(|since| since + options.send_timeout)
+    }
+
+    fn input_deadline(&self) -> Option<Time> {
+        self.input.full_deadline().filter(|_| self.accepts_frames())
+    }
+
+    /// Returns the guards of all rooms once the client is closing.
+    pub(super) fn take_ended_rooms(&mut self) -> Vec<G> {
+        if self.accepts_frames() { Vec::new() } else { self.rooms.take_all() }
+    }
+}
+
+// The writer.
+impl<G: Default> ClientState<G> {
+    pub(super) fn handle_writable(&mut self) {
+        self.output.handle_writable();
+    }
+
+    /// Fills `batch` if the result is [`Turn::Write`]. The caller must then call [`ClientState::end_write`].
+    pub(super) fn begin_write(&mut self, batch: &mut Batch, has_rested: bool, now: Time) -> Turn {
+        self.output.begin_write(batch, has_rested, now)
+    }
+
+    pub(super) fn end_write(
+        &mut self,
+        batch: &mut Batch,
+        written: Written,
+        now: Time,
+        options: &SocketOptions,
+    ) {
+        let was_blocked = self.output.blocked_since().is_some();
+        if self.output.end_write(batch, written, now, options.write_interval) {
+            self.unanswered_pings = 0;
+        }
+        self.wakes.waiters = true;
+        self.wakes.task |= !was_blocked && written.is_blocked;
+        if self.output.has_written_close() && self.has_peer_closed {
+            self.handle_disconnect();
+        } else if self.output.has_written_close() {
+            self.set_timer(Timer::Drop, now + LINGER);
+        }
+    }
+}
+
+// The fan-outs: broadcasts, gaps, histories and presence.
+impl<G: Default> ClientState<G> {
+    pub(super) fn is_muted(&self, group: &Group) -> bool {
+        self.rooms.get(group.as_bytes()).is_none_or(|room| room.mode == Mode::Muted)
+    }
+
+    /// Queues a broadcast. Returns `false` if the client gets a gap in its place.
+    pub(super) fn offer_broadcast(
+        &mut self,
+        message: &Message,
+        encoding: &Encoding,
+        limits: Limits<'_>,
+    ) -> bool {
+        let Some(room) = self.rooms.get(message.group().as_bytes()) else { return true };
+        let (account, mut key) = match &room.mode {
+            Mode::Muted => return true,
+            Mode::All => (Account::Broadcasts, None),
+            Mode::Latest(header) => (Account::Latest, self.key_of(message, header.as_deref())),
+        };
+        let mut room = room.id;
+        if message.sole_group().is_none() {
+            // The client may be owed this message in another group, so no newer value and no removal may take it.
+            if let Some(key) = key.take() {
+                self.output.queue.forget_key(room, key);
+            }
+            room = RoomId::NONE;
+        }
+        let is_queued = match encoding {
+            Encoding::Frame(frame) => self.push_broadcast(room, account, key, frame, limits),
+            Encoding::Nothing => true,
+            Encoding::Failed => false,
+        };
+        if !is_queued {
+            self.push_gap(room, message.sole_group(), 1);
+        }
+        is_queued
+    }
+
+    /// Returns the key of a latest value, or `None` if the message lacks the header and must not be replaced.
+    fn key_of(&self, message: &Message, header: Option<&str>) -> Option<Key> {
+        let Some(header) = header else { return Some(Key::default()) };
+        let hash = xxh3_128_with_seed(message.header(header)?, self.seed);
+        Some([hash as u64, (hash >> 64) as u64])
+    }
+
+    fn push_broadcast(
+        &mut self,
+        room: RoomId,
+        account: Account,
+        key: Option<Key>,
+        frame: &Encoded,
+        limits: Limits<'_>,
+    ) -> bool {
+        if !self.accepts_frames() {
+            return true;
+        }
+        let limit = limits.for_offer(account, self.output.is_slow());
+        let queue = &mut self.output.queue;
+        let bytes = queue.bytes(account);
+        if key.is_some_and(|key| queue.replace(room, key, frame, bytes < limit)) {
+            self.output.schedule();
+            return true;
+        }
+        // A room that has overflowed waits until half of the space is free. It then has one long gap instead of many
+        // short ones, and leaves space for the quiet rooms.
+        if bytes >= limit || (bytes >= limit.div_ceil(2) && queue.ends_with_gap(room)) {
+            return false;
+        }
+        queue.push(room, account, key, frame.clone());
+        self.output.schedule();
+        true
+    }
+
+    /// Handles a gap that the router has raised for `group`.
+    pub(super) fn handle_gap(&mut self, gap: &Gap, group: &Group, now: Time, options: &SocketOptions) {
+        let Some(room) = self.rooms.get_mut(group.as_bytes()) else { return };
+        let id = room.id;
+        match (room.mode == Mode::Muted, gap.is_known()) {
+            (true, is_known) => room.has_unreported_gap |= !is_known,
+            (false, true) => self.push_gap(id, Some(group), gap.missed()),
+            (false, false) => self.schedule_possible_gap(now, options),
+        }
+    }
+
+    /// A crash gives a possible gap to all clients of the cluster at once, and each may reload from a database.
+    fn schedule_possible_gap(&mut self, now: Time, options: &SocketOptions) {
+        let fraction = f64::from(self.seed as u16) / f64::from(u16::MAX);
+        self.set_timer(Timer::PossibleGap, now + options.spread.mul_f64(fraction));
+    }
+
+    /// True if [`ClientState::push_to_room`] should be called with a frame that has arrived and cannot wait.
+    #[cfg(any(feature = "history", feature = "presence"))]
+    pub(super) fn fits(&self, account: Account, limits: Limits<'_>) -> bool {
+        self.output.queue.bytes(account) < limits.for_offer(account, self.output.is_slow())
+    }
+
+    /// Queues an event of a history or of presence, if the client is in `group`.
+    #[cfg(any(feature = "history", feature = "presence"))]
+    pub(super) fn push_to_room(&mut self, group: &Group, account: Account, encoding: &Encoding) {
+        if let Some(room) = self.rooms.get(group.as_bytes()) {
+            self.push(room.id, Some(group), account, encoding);
+        }
+    }
+
+    /// Queues an event that cannot wait and has no substitute. Closes a client that has too many of them.
+    pub(super) fn push_notice(&mut self, encoding: &Encoding, now: Time, limits: Limits<'_>) {
+        let limit = limits.for_offer(Account::Notices, self.output.is_slow());
+        if self.output.queue.bytes(Account::Notices) >= limit {
+            self.abort(Close::slow(), now);
+        }
+        self.push(RoomId::NONE, None, Account::Notices, encoding);
+    }
+
+    fn push(&mut self, room: RoomId, group: Option<&Group>, account: Account, encoding: &Encoding) {
+        match encoding {
+            Encoding::Frame(frame) if self.accepts_frames() => {
+                self.output.queue.push(room, account, None, frame.clone());
+                self.output.schedule();
+            }
+            Encoding::Frame(_) | Encoding::Nothing => {}
+            Encoding::Failed => self.push_gap(room, group, 1),
+        }
+    }
+
+    fn push_gap(&mut self, room: RoomId, group: Option<&Group>, count: u64) {
+        if self.accepts_frames() {
+            self.output.queue.push_gap(room, Missed { group: group.cloned(), count });
+            self.output.schedule();
+        }
+    }
+}
+
+// Rooms.
+impl<G: Default> ClientState<G> {
+    pub(super) fn is_in(&self, group: &[u8]) -> bool {
+        self.accepts_frames() && self.rooms.is_in(group)
+    }
+
+    #[cfg(any(feature = "history", feature = "presence"))]
+    pub(super) fn guards(&self, group: &Group) -> Option<&G> {
+        self.rooms.get(group.as_bytes()).map(|room| &room.guards)
+    }
+
+    /// Begins a call that enters `group`. The caller must end it with [`ClientState::end_entry`].
+    pub(super) fn begin_entry(
+        &mut self,
+        group: &Group,
+        options: &SocketOptions,
+    ) -> Result<RoomId, ClientError> {
+        if !self.accepts_frames() {
+            return Err(ClientError::Closed);
+        }
+        if self.rooms.take_unknown_removal(group) {
+            return Err(ClientError::Removed { group: group.clone() });
+        }
+        let max = options.max_groups;
+        self.rooms.begin_call(group, max).ok_or(ClientError::TooManyGroups { max })
+    }
+
+    /// Completes that call, and returns the room's guards. Returns `None` if the handler has left the group meanwhile.
+    pub(super) fn commit_entry(&mut self, group: &Group, id: RoomId) -> Result<Option<&mut G>, ClientError> {
+        if !self.accepts_frames() {
+            return Err(ClientError::Closed);
+        }
+        if self.rooms.get(group.as_bytes()).is_none_or(|room| room.id != id) {
+            self.rooms.take_unknown_removal(group);
+            self.check_sender(group)?;
+        }
+        Ok(self.rooms.commit_call(group, id).map(|room| &mut room.guards))
+    }
+
+    pub(super) fn end_entry(&mut self, group: &Group, id: RoomId) {
+        self.rooms.end_call(group, id);
+    }
+
+    pub(super) fn set_mode(&mut self, group: &Group, mode: Mode, now: Time, options: &SocketOptions) {
+        let Some(room) = self.rooms.get_mut(group.as_bytes()) else { return };
+        let previous = std::mem::replace(&mut room.mode, mode);
+        let has_changed = previous != room.mode;
+        let id = room.id;
+        if std::mem::take(&mut room.has_unreported_gap) {
+            self.schedule_possible_gap(now, options);
+        }
+        if has_changed {
+            self.output.queue.forget_keys(id);
+        }
+    }
+
+    /// Ends a room, and discards its queued frames. Returns its guards.
+    pub(super) fn leave(&mut self, group: &[u8]) -> Option<G> {
+        let room = self.rooms.take(group)?;
+        self.output.queue.discard(room.id);
+        self.wakes.waiters = true;
+        Some(room.guards)
+    }
+
+    /// Handles `remove_members`, and tells the client with `notice`. Returns the room's guards.
+    pub(super) fn handle_removal(
+        &mut self,
+        group: &Group,
+        notice: &Encoding,
+        now: Time,
+        limits: Limits<'_>,
+    ) -> Option<G> {
+        let guards = self.leave(group.as_bytes());
+        self.rooms.add_removal(group, limits.options.max_groups);
+        self.wakes.receiver = true;
+        self.push_notice(notice, now, limits);
+        guards
+    }
+
+    /// Handles `close_members`, and tells the client with `notice`. Returns the guards of all rooms.
+    pub(super) fn handle_expulsion(&mut self, notice: &Encoding, now: Time) -> Vec<G> {
+        self.is_expelled = true;
+        self.input.clear();
+        if self.accepts_frames() {
+            self.output.queue.clear();
+            self.push(RoomId::NONE, None, Account::Notices, notice);
+            self.close(Close::removed());
+            self.set_timer(Timer::Drop, now + ABORT_LINGER);
+        }
+        self.rooms.take_all()
+    }
+
+    /// Fails if a removal forbids the client to send to `group`.
+    pub(super) fn check_sender(&self, group: &Group) -> Result<(), ClientError> {
+        if self.is_expelled || self.rooms.was_removed(group) {
+            return Err(ClientError::Removed { group: group.clone() });
+        }
+        Ok(())
+    }
+}
+
+// The handler: receiving, sending and closing.
+impl<G: Default> ClientState<G> {
+    /// Returns the next removal or message, `Some(None)` once there will be no more, or `None` if the caller must wait.
+    pub(super) fn poll_incoming(&mut self, options: &SocketOptions) -> Option<Option<Incoming>> {
+        if let Some(group) = self.rooms.report_removal() {
+            return Some(Some(Incoming::Removed(group)));
+        }
+        let was_full = self.input.is_full();
+        let message = self.input.pop(options);
+        self.wakes.task |= was_full && !self.input.is_full();
+        if message.is_none() && self.phase == Phase::Open {
+            return None;
+        }
+        Some(message.map(Incoming::Message))
+    }
+
+    /// True if a producer that can wait may add a frame to `account`.
+    pub(super) fn has_space(&self, account: Account, limits: Limits<'_>) -> Result<bool, ClientError> {
+        if !self.accepts_frames() {
+            return Err(ClientError::Closed);
+        }
+        Ok(self.output.queue.bytes(account) < limits.for_waiter(account, self.output.is_slow()))
+    }
+
+    /// Queues a frame of the handler. It is written at once, because the client may be waiting for it.
+    pub(super) fn send(&mut self, encoding: &Encoding) {
+        self.push(RoomId::NONE, None, Account::Sends, encoding);
+        self.output.schedule_at_once();
+    }
+
+    /// Ends the client's messages, and closes the connection once the handler has finished with the earlier ones.
+    pub(super) fn stop(&mut self, now: Time) {
+        self.set_timer(Timer::Stop, now + STOP_GRACE);
+        self.enter(Phase::Stopping);
+    }
+
+    /// Closes the connection after the handler has ended. A stopping server's code makes the client reconnect.
+    pub(super) fn handle_handler_end(&mut self, close: Close) {
+        self.close(if self.phase == Phase::Stopping { Close::stopping() } else { close });
+    }
+
+    /// Closes the connection after the queued frames. Does nothing if it is closing already.
+    pub(super) fn close(&mut self, close: Close) {
+        if self.accepts_frames() {
+            self.end = Some((close.cause, close.code));
+            self.output.close(close.encode());
+            self.enter(Phase::Closing);
+        }
+    }
+
+    /// Closes the connection without the queued frames.
+    pub(super) fn abort(&mut self, close: Close, now: Time) {
+        self.output.queue.clear();
+        self.close(close);
+        self.set_timer(Timer::Drop, now + ABORT_LINGER);
+    }
+
+    fn enter(&mut self, phase: Phase) {
+        self.phase = self.phase.max(phase);
+        self.wakes.task = true;
+        self.wakes.receiver = true;
+        self.wakes.waiters = true;
+    }
+
+    fn set_timer(&mut self, timer: Timer, at: Time) {
+        self.timers.set(timer, at);
+        self.wakes.task = true;
+    }
+}

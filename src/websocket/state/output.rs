@@ -1,0 +1,243 @@
+//! Decides when a client's socket is written to, and with which frames.
+//!
+//! ```text
+//!            new frame            writer's turn              all written
+//!   Idle ───────────────▶ Ready ────────────────▶ Writing ──────────────▶ Idle
+//!                          ▲ │ written to recently   │ │ more is queued
+//!                          │ ▼                       │ └──────────────▶ Ready
+//!                        Resting                     ▼ the socket is full
+//!                                                 Blocked ── writable ──▶ Ready
+//! ```
+//!
+//! A client is in its writer's list exactly while it is `Ready`. It is *slow* from a blocked write until its queue is
+//! next empty. Only a slow client's frames are limited, so a burst that outruns the writer costs no message.
+
+use std::time::Duration;
+
+use super::Encoded;
+use super::batch::{Batch, Head, MAX_WRITE_BYTES};
+use super::queue::Queue;
+use crate::node::Time;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Schedule {
+    #[default]
+    Idle,
+    Ready,
+    /// Waits for the end of the write interval.
+    Resting,
+    /// `is_woken` is true if the socket has become writable during the write.
+    Writing {
+        is_woken: bool,
+    },
+    Blocked,
+}
+
+/// The writer's next step for a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Turn {
+    /// Write the batch, and report the result.
+    Write,
+    /// Come back at this time.
+    Rest(Time),
+    Skip,
+}
+
+/// The result of one write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Written {
+    pub(crate) bytes: usize,
+    /// True if the stream has returned `Pending` from the write or from the flush after it.
+    pub(crate) is_blocked: bool,
+}
+
+/// The progress of the close frame.
+#[derive(Debug, Default)]
+enum CloseFrame {
+    #[default]
+    None,
+    /// It follows the queue.
+    Waiting(Encoded),
+    /// It is the head, or is being flushed.
+    Writing,
+    Written,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Output {
+    pub(super) queue: Queue,
+    head: Option<Head>,
+    /// The answer to the latest ping. Earlier pings need none (RFC 6455, section 5.5.3).
+    pong: Option<Encoded>,
+    is_ping_due: bool,
+    close: CloseFrame,
+    schedule: Schedule,
+    /// True if a frame must not wait for the end of the write interval.
+    is_urgent: bool,
+    is_slow: bool,
+    next_write_at: Time,
+    /// Set while the socket is full: the time of its last progress.
+    blocked_since: Option<Time>,
+    /// True if the client must be added to its writer's list.
+    needs_writer: bool,
+}
+
+impl Output {
+    pub(super) fn is_slow(&self) -> bool {
+        self.is_slow
+    }
+
+    pub(super) fn blocked_since(&self) -> Option<Time> {
+        self.blocked_since
+    }
+
+    pub(super) fn has_written_close(&self) -> bool {
+        matches!(self.close, CloseFrame::Written)
+    }
+
+    /// Schedules a write for a frame that was added to the queue.
+    pub(super) fn schedule(&mut self) {
+        match self.schedule {
+            Schedule::Idle => self.set_ready(),
+            Schedule::Resting if self.is_due_at_once() => self.set_ready(),
+            Schedule::Ready | Schedule::Resting | Schedule::Writing { .. } | Schedule::Blocked => {}
+        }
+    }
+
+    /// Schedules a write that does not wait for the end of the write interval.
+    pub(super) fn schedule_at_once(&mut self) {
+        self.is_urgent = true;
+        self.schedule();
+    }
+
+    pub(super) fn ping(&mut self) {
+        self.is_ping_due = true;
+        self.schedule();
+    }
+
+    pub(super) fn pong(&mut self, payload: &[u8]) {
+        self.pong = Some(Encoded::pong(payload));
+        self.schedule_at_once();
+    }
+
+    /// Writes `frame` once the queue is empty, and nothing after it.
+    pub(super) fn close(&mut self, frame: Encoded) {
+        self.close = CloseFrame::Waiting(frame);
+        self.schedule_at_once();
+    }
+
+    /// Drops all frames, because the stream has gone.
+    pub(super) fn end(&mut self) {
+        *self = Self::default();
+    }
+
+    pub(super) fn handle_writable(&mut self) {
+        match self.schedule {
+            Schedule::Blocked => self.set_ready(),
+            Schedule::Writing { .. } => self.schedule = Schedule::Writing { is_woken: true },
+            Schedule::Idle | Schedule::Ready | Schedule::Resting => {}
+        }
+    }
+
+    /// Takes the writer's turn. `has_rested` is true for the turn that follows a [`Turn::Rest`].
+    pub(super) fn begin_write(&mut self, batch: &mut Batch, has_rested: bool, now: Time) -> Turn {
+        // An urgent frame can end a rest early. The turn at the end of that rest is then stale.
+        let expected = if has_rested { Schedule::Resting } else { Schedule::Ready };
+        if self.schedule != expected {
+            return Turn::Skip;
+        }
+        if !has_rested && now < self.next_write_at && !self.is_due_at_once() {
+            self.schedule = Schedule::Resting;
+            return Turn::Rest(self.next_write_at);
+        }
+        self.schedule = Schedule::Writing { is_woken: false };
+        self.is_urgent = false;
+        if let Some(head) = self.head.take().or_else(|| self.take_control_frame()) {
+            batch.add_head(head);
+        }
+        batch.is_last = matches!(self.close, CloseFrame::Writing);
+        self.queue.pin(|number, content| batch.add(number, content));
+        Turn::Write
+    }
+
+    /// Ends a [`Turn::Write`]. Returns `true` if a blocked socket has taken bytes, which shows that the client is alive.
+    pub(super) fn end_write(
+        &mut self,
+        batch: &mut Batch,
+        written: Written,
+        now: Time,
+        rest: Duration,
+    ) -> bool {
+        let (written_through, head) = batch.finish(written.bytes);
+        let Schedule::Writing { is_woken } = self.schedule else { return false };
+        self.queue.unpin(written_through);
+        self.head = head;
+        self.next_write_at = now + rest;
+        let has_progressed = written.bytes > 0 && self.blocked_since.take().is_some();
+        if written.is_blocked {
+            self.is_slow = true;
+            self.blocked_since.get_or_insert(now);
+            self.schedule = Schedule::Blocked;
+            if is_woken {
+                self.set_ready();
+            }
+            return has_progressed;
+        }
+        self.blocked_since = None;
+        if self.head.is_none() && matches!(self.close, CloseFrame::Writing) {
+            self.close = CloseFrame::Written;
+        }
+        if self.has_frames() {
+            self.is_urgent |= self.head.is_some() || matches!(self.close, CloseFrame::Waiting(_));
+            self.set_ready();
+        } else {
+            self.is_slow = false;
+            self.schedule = Schedule::Idle;
+        }
+        has_progressed
+    }
+
+    /// Returns `true` once each time that the client must be added to its writer's list.
+    pub(super) fn take_needs_writer(&mut self) -> bool {
+        std::mem::take(&mut self.needs_writer)
+    }
+
+    fn set_ready(&mut self) {
+        self.schedule = Schedule::Ready;
+        self.needs_writer = true;
+    }
+
+    /// A rest saves writes only if the next one could carry more.
+    fn is_due_at_once(&self) -> bool {
+        self.is_urgent || self.is_slow || self.queue.total_bytes() >= MAX_WRITE_BYTES
+    }
+
+    fn has_frames(&self) -> bool {
+        match self.close {
+            CloseFrame::None => {
+                self.head.is_some() || self.pong.is_some() || self.is_ping_due || !self.queue.is_empty()
+            }
+            CloseFrame::Waiting(_) | CloseFrame::Writing => true,
+            CloseFrame::Written => false,
+        }
+    }
+
+    /// Returns the control frame that is due. A ping or a pong overtakes the queue, and the close frame follows it.
+    fn take_control_frame(&mut self) -> Option<Head> {
+        let frame = match &self.close {
+            CloseFrame::Writing | CloseFrame::Written => return None,
+            CloseFrame::None | CloseFrame::Waiting(_) if self.pong.is_some() => self.pong.take()?,
+            CloseFrame::None if self.is_ping_due => {
+                self.is_ping_due = false;
+                Encoded::ping()
+            }
+            CloseFrame::Waiting(frame) if self.queue.is_empty() => {
+                let frame = frame.clone();
+                self.close = CloseFrame::Writing;
+                frame
+            }
+            CloseFrame::None | CloseFrame::Waiting(_) => return None,
+        };
+        Some(Head { frame, offset: 0 })
+    }
+}

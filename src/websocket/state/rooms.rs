@@ -1,0 +1,169 @@
+//! The groups that a client is in, and those from which it was removed.
+//!
+//! A *room* is the client's part in one group: its membership, and whatever it receives or tracks there. `G` holds the
+//! room's guards, which the caller drops outside the client's lock.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::types::Group;
+
+/// Identifies one stay in a group. A client that leaves and joins again gets another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RoomId(u64);
+
+impl RoomId {
+    /// Marks an entry of the queue that belongs to no single room.
+    pub(super) const NONE: Self = Self(0);
+}
+
+/// The broadcasts of its group that a client takes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// None. The client is a member only so that a removal finds it.
+    Muted,
+    All,
+    /// The latest for each value of this header, or else the latest of the whole group.
+    Latest(Option<Arc<str>>),
+}
+
+pub(crate) struct Room<G> {
+    pub(super) group: Group,
+    pub(super) id: RoomId,
+    pub(super) mode: Mode,
+    /// True if a possible gap has arrived while the room was muted. Its cause may last, as on a node that is cut off.
+    pub(super) has_unreported_gap: bool,
+    /// The number of calls that are entering the room.
+    calls: usize,
+    /// True once such a call has succeeded.
+    is_entered: bool,
+    pub(crate) guards: G,
+}
+
+struct Removal {
+    group: Group,
+    /// True once `recv` has returned it.
+    is_reported: bool,
+    /// True once a call that enters the group has failed because of it.
+    has_failed_a_call: bool,
+}
+
+pub(super) struct Rooms<G> {
+    /// Sorted by group.
+    rooms: Vec<Room<G>>,
+    /// The groups to which the client may not send, oldest first. Leaving a group does not lift that.
+    removals: VecDeque<Removal>,
+    last_id: u64,
+}
+
+impl<G: Default> Rooms<G> {
+    pub(super) fn new() -> Self {
+        Self { rooms: Vec::new(), removals: VecDeque::new(), last_id: 0 }
+    }
+
+    pub(super) fn get(&self, group: &[u8]) -> Option<&Room<G>> {
+        self.rooms.get(self.search(group).ok()?)
+    }
+
+    pub(super) fn get_mut(&mut self, group: &[u8]) -> Option<&mut Room<G>> {
+        let index = self.search(group).ok()?;
+        self.rooms.get_mut(index)
+    }
+
+    pub(super) fn is_in(&self, group: &[u8]) -> bool {
+        self.get(group).is_some_and(|room| room.is_entered)
+    }
+
+    pub(super) fn was_removed(&self, group: &Group) -> bool {
+        self.removals.iter().any(|removal| removal.group == *group)
+    }
+
+    /// Returns `true`, once, if the client was removed from `group` and the handler cannot know that yet. A handler that
+    /// enters a room with several calls would otherwise undo a removal that comes between two of them.
+    pub(super) fn take_unknown_removal(&mut self, group: &Group) -> bool {
+        let Some(removal) = self.removals.iter_mut().find(|removal| removal.group == *group) else {
+            return false;
+        };
+        let is_known = removal.is_reported || removal.has_failed_a_call;
+        removal.has_failed_a_call = true;
+        !is_known
+    }
+
+    /// Counts a call that enters `group`. Returns `None` if that would be more than `max_groups`.
+    pub(super) fn begin_call(&mut self, group: &Group, max_groups: usize) -> Option<RoomId> {
+        if let Err(index) = self.search(group.as_bytes()) {
+            if self.rooms.len() >= max_groups {
+                return None;
+            }
+            self.last_id += 1;
+            let room = Room {
+                group: group.clone(),
+                id: RoomId(self.last_id),
+                mode: Mode::Muted,
+                has_unreported_gap: false,
+                calls: 0,
+                is_entered: false,
+                guards: G::default(),
+            };
+            // Most clients have one or two rooms, and a vector would start with four.
+            self.rooms.reserve_exact(1);
+            self.rooms.insert(index, room);
+        }
+        let room = self.get_mut(group.as_bytes())?;
+        room.calls += 1;
+        Some(room.id)
+    }
+
+    /// Records that a call has succeeded. Returns `None` if its room has ended meanwhile.
+    pub(super) fn commit_call(&mut self, group: &Group, id: RoomId) -> Option<&mut Room<G>> {
+        let index = self.search(group.as_bytes()).ok()?;
+        let room = self.rooms.get_mut(index).filter(|room| room.id == id)?;
+        room.is_entered = true;
+        self.removals.retain(|removal| removal.group != *group);
+        Some(room)
+    }
+
+    /// Ends a call. The last one removes a room that no call has entered.
+    pub(super) fn end_call(&mut self, group: &Group, id: RoomId) {
+        let Some(room) = self.get_mut(group.as_bytes()).filter(|room| room.id == id) else { return };
+        room.calls -= 1;
+        if room.calls == 0 && !room.is_entered {
+            self.take(group.as_bytes());
+        }
+    }
+
+    pub(super) fn take(&mut self, group: &[u8]) -> Option<Room<G>> {
+        let index = self.search(group).ok()?;
+        Some(self.rooms.remove(index))
+    }
+
+    pub(super) fn take_all(&mut self) -> Vec<G> {
+        std::mem::take(&mut self.rooms).into_iter().map(|room| room.guards).collect()
+    }
+
+    /// Records a removal. Beyond `max_groups` of them, the oldest is forgotten.
+    pub(super) fn add_removal(&mut self, group: &Group, max_groups: usize) {
+        self.removals.retain(|removal| removal.group != *group);
+        if self.removals.len() >= max_groups {
+            self.removals.pop_front();
+        }
+        self.removals.push_back(Removal {
+            group: group.clone(),
+            is_reported: false,
+            has_failed_a_call: false,
+        });
+    }
+
+    /// Returns the next removal that the handler has not been told of.
+    pub(super) fn report_removal(&mut self) -> Option<Group> {
+        // The reported ones come first.
+        let index = self.removals.partition_point(|removal| removal.is_reported);
+        let removal = self.removals.get_mut(index)?;
+        removal.is_reported = true;
+        Some(removal.group.clone())
+    }
+
+    fn search(&self, group: &[u8]) -> Result<usize, usize> {
+        self.rooms.binary_search_by(|room| room.group.as_bytes().cmp(group))
+    }
+}

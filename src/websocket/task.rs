@@ -1,0 +1,149 @@
+//! The task of one client. It reads the stream, runs the timers and polls the handler.
+//!
+//! The handler is polled right after the reader, so an incoming message costs one wake-up.
+
+use std::future::poll_fn;
+use std::mem::MaybeUninit;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use tokio::io::ReadBuf;
+use tokio::time::{Sleep, sleep_until};
+
+use super::admission::Permit;
+use super::connection::Connection;
+use super::state::Close;
+use super::stream::BoxedStream;
+use super::{Client, ClientError, HandlerError};
+use crate::runtime::panics::{Panicked, catch_future};
+
+/// The size of one read. The buffer is on the stack, so an idle client has none.
+const READ_BYTES: usize = 16 << 10;
+/// The reads after which the task gives its handler and the other tasks a turn.
+const READS_PER_TURN: usize = 4;
+
+pub(super) type HandlerFuture = Pin<Box<dyn Future<Output = Result<(), HandlerError>> + Send>>;
+pub(super) type Handler = Box<dyn FnOnce(Client) -> HandlerFuture + Send>;
+
+/// Serves one client until both its connection and its handler have ended.
+pub(super) async fn run(mut permit: Permit, stream: BoxedStream, handler: Handler) {
+    let connection = Connection::new(permit.layer().clone(), stream);
+    let mut reader = Some(Reader { connection: connection.clone() });
+    permit.register(&connection);
+    connection.send_heartbeat();
+    let mut timer = pin!(sleep_until(connection.layer.muster.driver().started_at()));
+    let mut handling = pin!(catch_future(|| handler(Client::new(connection.clone()))));
+    let mut is_handling = true;
+    poll_fn(|context| {
+        if reader.as_ref().is_some_and(|reader| reader.poll(context, timer.as_mut()).is_ready()) {
+            reader = None;
+        }
+        if is_handling && let Poll::Ready(result) = handling.as_mut().poll(context) {
+            is_handling = false;
+            permit.end_handler();
+            let close = close_after(&connection, result);
+            connection.update(|state, _| state.handle_handler_end(close));
+        }
+        if is_handling || reader.is_some() { Poll::Pending } else { Poll::Ready(()) }
+    })
+    .await;
+}
+
+/// Logs the result of a handler, and returns the close frame for it. Only the layer's own errors go to the client,
+/// because the application's may contain anything.
+fn close_after(connection: &Connection, result: Result<Result<(), HandlerError>, Panicked>) -> Close {
+    let client = &connection.id;
+    match result {
+        Ok(Ok(())) => return Close::finished(),
+        Ok(Err(error)) => match error.downcast_ref::<ClientError>() {
+            Some(error) => {
+                tracing::debug!(%client, %error, "a client's handler has ended with an error");
+                return Close::error(error.to_string());
+            }
+            // Quoted, because the error may repeat the client's text.
+            None => tracing::warn!(%client, error = ?error.to_string(), "a client's handler has failed"),
+        },
+        Err(panicked) => connection.layer.muster.driver().stats.record_panic("websocket handler", panicked),
+    }
+    Close::error("internal error")
+}
+
+/// Reads a client's stream and runs its timers. Dropping it ends the connection.
+struct Reader {
+    connection: Arc<Connection>,
+}
+
+impl Reader {
+    /// Returns `Ready` once the connection is closed.
+    fn poll(&self, context: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<()> {
+        let connection = &self.connection;
+        let started_at = connection.layer.muster.driver().started_at();
+        connection.register_task(context.waker());
+        // Before the timers, so that an answer that has arrived counts.
+        self.read(context);
+        let now = connection.layer.now();
+        let (is_heartbeat_due, ended_rooms, is_closed, deadline) =
+            connection.update_from_task(context.waker(), |state, limits| {
+                let is_heartbeat_due = state.handle_timeout(now, limits.options);
+                let deadline = state.poll_timeout(limits.options);
+                (is_heartbeat_due, state.take_ended_rooms(), state.is_closed(), deadline)
+            });
+        drop(ended_rooms);
+        if is_closed {
+            return Poll::Ready(());
+        }
+        if is_heartbeat_due {
+            connection.send_heartbeat();
+        }
+        let Some(deadline) = deadline else { return Poll::Pending };
+        if timer.deadline() != started_at + deadline {
+            timer.as_mut().reset(started_at + deadline);
+        }
+        if timer.poll(context).is_ready() {
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+
+    /// Reads until the stream is empty or a limit is reached.
+    fn read(&self, context: &mut Context<'_>) {
+        let connection = &self.connection;
+        let now = connection.layer.now();
+        let mut wants_bytes = connection.update_from_task(context.waker(), |state, limits| {
+            state.decode(now, limits.options);
+            state.wants_bytes()
+        });
+        let mut memory = [MaybeUninit::uninit(); READ_BYTES];
+        for _ in 0..READS_PER_TURN {
+            let mut buffer = ReadBuf::uninit(&mut memory);
+            if !wants_bytes {
+                return;
+            }
+            let Poll::Ready(result) = connection.stream.poll_read(context, &mut buffer) else { return };
+            wants_bytes = connection.update_from_task(context.waker(), |state, limits| {
+                if result.is_err() || buffer.filled().is_empty() {
+                    state.handle_disconnect();
+                } else {
+                    state.handle_bytes(buffer.filled(), now, limits.options);
+                }
+                state.wants_bytes()
+            });
+        }
+        context.waker().wake_by_ref();
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let (rooms, end) = self.connection.update(|state, _| {
+            state.handle_disconnect();
+            (state.take_ended_rooms(), state.end())
+        });
+        drop(rooms);
+        self.connection.stream.close();
+        if let Some((cause, _)) = end {
+            self.connection.layer.metrics.count_close(cause);
+        }
+    }
+}
