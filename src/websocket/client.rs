@@ -96,6 +96,47 @@ impl ClientHandle {
         self.join_in_mode(group.into(), Mode::All).await
     }
 
+    /// Joins all `groups`, and sends `greeting` ahead of their broadcasts. A client that has received the greeting
+    /// receives each later broadcast or a gap.
+    ///
+    /// It is for formats that confirm a join. With a [`send`](Self::send) after a [`join`](Self::join), a broadcast
+    /// could overtake the confirmation.
+    ///
+    /// # Errors
+    /// The same as [`ClientHandle::join`]. The greeting is then not sent. After [`ClientError::Removed`], the client may
+    /// still be a member of the other groups, without receiving them.
+    pub async fn join_and_greet(
+        &self,
+        groups: impl IntoIterator<Item = impl Into<Group>>,
+        greeting: impl Into<Frame>,
+    ) -> Result<(), ClientError> {
+        let layer = &self.0.layer;
+        let groups: Vec<Group> = groups.into_iter().map(Into::into).collect();
+        let greeting = layer.encoder.frame(&greeting.into());
+        self.0
+            .until(|state, limits| match state.has_space(Account::Sends, limits) {
+                Ok(false) => None,
+                Ok(true) | Err(_) => Some(()),
+            })
+            .await;
+        let mut entries = Vec::new();
+        for group in &groups {
+            entries.push(Entering::begin(&self.0, group).await?);
+        }
+        for entering in entries {
+            entering.commit(|_| {}, |_| {})?;
+        }
+        let now = layer.now();
+        // Under one lock, so that no broadcast comes before the greeting, and none is skipped after it.
+        self.0.update(|state, _| {
+            state.send(&greeting);
+            for group in &groups {
+                state.set_mode(group, Mode::All, now, &layer.options);
+            }
+        });
+        Ok(())
+    }
+
     /// Joins `group` for the latest value of each key, such as prices or cursors.
     ///
     /// A broadcast's key is the value of the header `key_header`. With `None`, the whole group has one key. A newer
