@@ -36,7 +36,8 @@ spec:
   template:
     metadata: { labels: { app: chat } }
     spec:
-      # Above the sum of STOP_DELAY_SECS, 5 s for the clients and 20 s for `graceful_shutdown`.
+      # Above the sum of STOP_DELAY_SECS, 5 s for the clients and API requests, and 20 s for `graceful_shutdown`,
+      # which hands the history over.
       terminationGracePeriodSeconds: 35
       # Replicas on one machine or in one zone fail together.
       topologySpreadConstraints:

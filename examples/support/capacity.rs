@@ -8,7 +8,9 @@ const UNLIMITED: usize = 1 << 24;
 pub(crate) struct Capacity {
     /// The most connections to the HTTP port. The remaining descriptors are for the mesh and for files.
     pub(crate) connections: usize,
-    /// The most websockets. The remaining connections are for probes and the API.
+    /// The most websockets and running API requests together. The remaining connections are for probes.
+    pub(crate) protected: usize,
+    /// The most websockets.
     pub(crate) clients: usize,
 }
 
@@ -24,7 +26,8 @@ impl Capacity {
                 2 * reserve
             ));
         }
-        Ok(Self { connections: files - reserve, clients: files - 2 * reserve })
+        let connections = files - reserve;
+        Ok(Self { connections, protected: connections - reserve / 2, clients: connections - reserve })
     }
 }
 

@@ -3,21 +3,17 @@
 use std::io::{ErrorKind, IoSlice, Result};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Sleep, sleep};
 
 /// A TCP listener for axum. A write to one of its connections fails once it has made no progress for the timeout.
 pub(crate) struct Listener {
     socket: TcpListener,
     timeout: Duration,
-    /// One permit for each further connection.
-    slots: Arc<Semaphore>,
 }
 
 impl Listener {
@@ -32,17 +28,9 @@ impl Listener {
             Some(Err(_)) | None => TcpListener::bind(http.trim()).await,
         };
         match bound {
-            Ok(socket) => {
-                Ok(Self { socket, timeout, slots: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)) })
-            }
+            Ok(socket) => Ok(Self { socket, timeout }),
             Err(error) => Err(format!("HTTP is {http:?}: cannot listen on this host:port: {error}")),
         }
-    }
-
-    /// Accepts no further connection while `max` are open.
-    #[allow(dead_code, reason = "not every example sets a limit")]
-    pub(crate) fn max_connections(self, max: usize) -> Self {
-        Self { slots: Arc::new(Semaphore::new(max)), ..self }
     }
 }
 
@@ -51,11 +39,10 @@ impl axum::serve::Listener for Listener {
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Connection, SocketAddr) {
-        let slot = self.slots.clone().acquire_owned().await.ok();
         let (stream, address) = axum::serve::Listener::accept(&mut self.socket).await;
         // Nagle's algorithm would hold a small write back until the client acknowledges the previous one, about 40 ms.
         let _ = stream.set_nodelay(true);
-        (Connection { stream, timeout: self.timeout, stall: None, _slot: slot }, address)
+        (Connection { stream, timeout: self.timeout, stall: None }, address)
     }
 
     fn local_addr(&self) -> Result<SocketAddr> {
@@ -68,7 +55,6 @@ pub(crate) struct Connection {
     timeout: Duration,
     /// Runs while a write is blocked.
     stall: Option<Pin<Box<Sleep>>>,
-    _slot: Option<OwnedSemaphorePermit>,
 }
 
 impl AsyncRead for Connection {
@@ -87,7 +73,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<Result<usize>> {
-        let Self { stream, timeout, stall, .. } = self.get_mut();
+        let Self { stream, timeout, stall } = self.get_mut();
         let written = Pin::new(stream).poll_write_vectored(cx, bufs);
         if written.is_ready() {
             *stall = None;

@@ -6,6 +6,8 @@
     reason = "a panic in a helper fails the test"
 )]
 
+mod connections;
+mod history;
 #[cfg(feature = "http-api")]
 mod publishing;
 mod released;
@@ -92,14 +94,18 @@ impl Deployment {
     }
 
     fn try_join(&self, node: usize, query: &str) -> Result<Client, String> {
+        let mut client = self.connect(node, &format!("/rooms/lobby{query}"))?;
+        assert_eq!(client.next().unwrap()["joined"], "lobby");
+        Ok(client)
+    }
+
+    fn connect(&self, node: usize, path: &str) -> Result<Client, String> {
         let address = &self.addresses[node][1];
         let stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(WATCHDOG)).unwrap();
         stream.set_nodelay(true).unwrap();
-        let handshake = tungstenite::client(format!("ws://{address}/rooms/lobby{query}"), stream);
-        let mut client = Client(handshake.map_err(|error| error.to_string())?.0);
-        assert_eq!(client.next().unwrap()["joined"], "lobby");
-        Ok(client)
+        let handshake = tungstenite::client(format!("ws://{address}{path}"), stream);
+        Ok(Client(handshake.map_err(|error| error.to_string())?.0))
     }
 }
 
@@ -118,9 +124,16 @@ struct Client(WebSocket<TcpStream>);
 impl Client {
     /// Returns the next event, or `None` if the server has closed the socket in order.
     fn next(&mut self) -> Option<Value> {
-        match self.0.read().unwrap() {
-            Message::Close(_) => None,
-            message => Some(serde_json::from_str(message.to_text().unwrap()).unwrap()),
+        loop {
+            match self.0.read().unwrap() {
+                Message::Ping(_) => {}
+                Message::Close(_) => {
+                    // Sends the answer, for which a stopping server waits.
+                    let _closed = self.0.flush();
+                    return None;
+                }
+                message => return Some(serde_json::from_str(message.to_text().unwrap()).unwrap()),
+            }
         }
     }
 
@@ -252,6 +265,7 @@ fn sigterm_fails_serving_before_it_closes_the_listener() {
         }
     };
     assert_eq!(close.map(|frame| u16::from(frame.code)), Some(1012));
+    drop(late);
     assert!(node.wait().unwrap().success());
 }
 
@@ -345,7 +359,7 @@ fn a_bad_setting_is_named() {
     let deployment = Deployment::new(1);
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap().to_string();
-    let cases: [(&[(&str, &str)], &str); 15] = [
+    let cases: [(&[(&str, &str)], &str); 16] = [
         (&[("ZONE", "a\u{200b}b")], "ZONE: "),
         (&[("API_TOKEN_FILE", "/dev/null")], "API_TOKEN_FILE "),
         (&[("MAX_OPEN_FILES", "10")], "MAX_OPEN_FILES or `ulimit -n` is 10"),
@@ -360,6 +374,7 @@ fn a_bad_setting_is_named() {
         (&[("SECRET_FILE", "/no/such/file")], "SECRET_FILE: "),
         (&[("SEEDS", "nowhere")], "SEEDS is \"nowhere\""),
         (&[("NODE", "")], "NODE: "),
+        (&[("PING_INTERVAL_SECS", "0")], "PING_INTERVAL_SECS is \"0\""),
         (&[("STOP_DELAY_SECS", "5s")], "STOP_DELAY_SECS is \"5s\""),
     ];
     for (variables, expected) in cases {
@@ -371,28 +386,42 @@ fn a_bad_setting_is_named() {
 }
 
 #[test]
-fn a_node_with_too_many_clients_still_links_to_a_new_node() {
+fn a_vanished_client_is_disconnected_and_a_quiet_one_gets_only_pings() {
+    let _permit = RunPermit::exclusive();
+    let deployment = Deployment::new(1);
+    let _node = deployment.start(0, &[("MIN_NODES", "1"), ("PING_INTERVAL_SECS", "1")]);
+    deployment.until(0, "/serving", "200 OK");
+    let _vanished = deployment.join(0);
+    let mut quiet = deployment.join(0);
+    for _ in 0..4 {
+        assert!(quiet.0.read().unwrap().is_ping());
+    }
+    quiet.say("still connected");
+    deployment.until(0, "/metrics", r#"muster_members{scope="rooms",node="n0"} 1"#);
+}
+
+// Catches: a broadcast that is queued between the join and its confirmation.
+#[test]
+fn joined_is_the_first_event_of_a_busy_user() {
     let _permit = RunPermit::exclusive();
     let deployment = Deployment::new(2);
-    let server = deployment.command(0, &[("MIN_NODES", "1"), ("SEEDS", "")]);
-    let mut limited = Command::new("sh");
-    limited.args(["-c", r#"ulimit -n 128 && exec "$0""#]).arg(&deployment.binary);
-    limited.stderr(File::create(log_file(0)).unwrap());
-    limited.envs(server.get_envs().map(|(name, value)| (name, value.unwrap())));
-    let _full = Process::spawn("n0", &mut limited).unwrap();
-    deployment.until(0, "/serving", "200 OK");
-    let mut clients: Vec<Client> = (0..64).map(|_| deployment.join(0)).collect();
-    assert!(deployment.try_join(0, "").is_err_and(|error| error.contains("503")));
-    deployment.until(0, "/live", "200 OK");
-
-    let idle: Vec<_> = (0..80).map(|_| TcpStream::connect(&deployment.addresses[0][1]).unwrap()).collect();
-    let _new = deployment.start(1, &[]);
-    deployment.until(1, "/started", "200 OK");
-    deployment.join(1).say("linked");
-    assert_eq!(clients[0].next().unwrap()["text"], "linked");
-    drop((idle, clients));
-    deployment.until(0, "/metrics", r#"muster_members{scope="rooms",node="n0"} 0"#);
-    deployment.join(0);
+    let _nodes = [0, 1].map(|node| deployment.start(node, &[]));
+    for node in [0, 1] {
+        deployment.until(node, "/started", "200 OK");
+    }
+    let mut sender = deployment.connect(0, "/rooms/user:7").unwrap();
+    std::thread::scope(|scope| {
+        // The user's group is busy while the join of a new room takes a round trip to the other node.
+        let joining = scope.spawn(|| {
+            for room in 0..50 {
+                let mut client = deployment.connect(0, &format!("/rooms/{room}?user=7")).unwrap();
+                assert_eq!(client.next().unwrap()["joined"], room.to_string());
+            }
+        });
+        while !joining.is_finished() {
+            sender.say("busy");
+        }
+    });
 }
 
 #[test]

@@ -252,7 +252,7 @@ fn other_frames_reach_nobody() {
 
 #[test]
 fn a_slow_client_learns_how_many_texts_it_has_missed() {
-    const LARGE_TEXTS: u64 = 200;
+    const LARGE_TEXTS: u64 = 500;
     const TEXTS: u64 = 1500;
     let _permit = RunPermit::exclusive();
     let (deployment, _node) = lone_server(&[("SEND_TIMEOUT_SECS", "600")]);
