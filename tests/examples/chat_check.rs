@@ -61,7 +61,13 @@ async fn nothing_is_lost_over_nats() {
 }
 
 async fn next_frame(stream: &mut client::Stream) -> Frame {
-    tokio::time::timeout(Duration::from_secs(30), stream.next()).await.unwrap().unwrap().unwrap()
+    loop {
+        let frame = tokio::time::timeout(Duration::from_secs(30), stream.next()).await;
+        match frame.unwrap().unwrap().unwrap() {
+            Frame::Ping(_) => {}
+            frame => return frame,
+        }
+    }
 }
 
 /// Connects a binary client to the first node, and joins room 0.
@@ -93,6 +99,50 @@ async fn a_client_that_stops_reading_is_timed_out() {
         tokio::time::sleep(SEND_TIMEOUT * 3 / 4).await;
         assert_eq!(cluster.first().unwrap().muster.local_member_count("room:r0"), members);
     }
+}
+
+/// Connects a client to the first node, and lists `user` in the lobby.
+async fn visible_client(cluster: &Cluster, user: &str) -> (client::Sink, client::Stream) {
+    let (mut sink, mut stream) = client::connect(cluster.addresses()[0].1).await.unwrap();
+    let join = serde_json::json!({ "do": "join", "re": 1, "user": user, "name": user, "room": "lobby" });
+    client::send(&mut sink, join.to_string()).await.unwrap();
+    while !next_frame(&mut stream).await.to_text().unwrap().contains(r#"{"is":"ok","re":1}"#) {}
+    (sink, stream)
+}
+
+#[tokio::test]
+async fn a_vanished_client_leaves_within_a_minute_and_a_quiet_one_stays() {
+    let cluster = Cluster::start(1, Ports::Any).await.unwrap();
+    let _vanished = visible_client(&cluster, "vanished").await;
+    let (_sink, mut quiet) = visible_client(&cluster, "quiet").await;
+    // Reading answers the pings, as a browser does for a background tab.
+    tokio::spawn(async move { while let Some(Ok(_)) = quiet.next().await {} });
+    let presence = cluster.first().unwrap().muster.presence("room:lobby");
+    tokio::time::pause();
+    for (secs, expected) in [(25, &["quiet", "vanished"][..]), (25, &["quiet"]), (120, &["quiet"])] {
+        tokio::time::sleep(Duration::from_secs(secs)).await;
+        assert_eq!(presence.list().await.unwrap().keys(), expected);
+    }
+}
+
+// Catches: a client that is closed while the pings wait behind its messages in the socket's buffers.
+#[tokio::test]
+async fn a_slow_client_stays_connected() {
+    const MESSAGES: usize = 12;
+    let cluster = Cluster::start(1, Ports::Any).await.unwrap();
+    let muster = &cluster.first().unwrap().muster;
+    let (_sink, mut stream) = binary_client(&cluster).await;
+    for _ in 0..MESSAGES {
+        muster.broadcast("room:r0", vec![0; 16 << 10]).await.unwrap();
+        // One frame for each message.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    tokio::time::pause();
+    for _ in 0..MESSAGES {
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        assert!(next_frame(&mut stream).await.is_binary());
+    }
+    assert_eq!(muster.local_member_count("room:r0"), 1);
 }
 
 #[tokio::test]

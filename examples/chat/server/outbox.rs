@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use axum::extract::ws::{Message as Frame, WebSocket};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures_util::SinkExt;
 use futures_util::stream::SplitSink;
 use tokio::sync::mpsc;
@@ -56,6 +56,11 @@ impl Outbox {
     pub(crate) fn binary(&mut self, item: &BinaryItem) {
         item.write(&mut self.binary);
         self.close_frames(FRAME_BYTES);
+    }
+
+    /// Adds a ping ahead of all other output.
+    pub(crate) fn ping(&mut self) {
+        self.frames.push_front(Frame::Ping(Bytes::new()));
     }
 
     /// Returns the next frame. If none is complete, closes the current ones early, so that no output is delayed.

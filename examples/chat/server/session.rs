@@ -4,6 +4,7 @@
 //! user, and leaves them all when the session ends. Messages wait there while the client is slow.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -17,9 +18,11 @@ use muster_router::history::Position;
 use muster_router::presence::Tracked;
 use muster_router::{ClosedReason, Inbox, MailboxOptions, Overflow};
 use tokio::sync::{OnceCell, mpsc};
+use tokio::time::{Instant, sleep_until};
 
 use super::Failure;
 use super::cluster::{Cluster, ClusterInfo, Decision, Node, Phase, Receipt, Stop};
+use super::heartbeat::{Due, Heartbeat};
 use super::outbox::{self, Outbox};
 use super::recipients::{Key, Recipients};
 use super::room::{self, Feed};
@@ -81,6 +84,8 @@ struct Session {
     watching: Option<Option<Arc<str>>>,
     /// The cluster state that was last sent.
     last_panel: Option<ClusterInfo>,
+    /// True if the session has ended because the client answers no ping.
+    is_silent: bool,
 }
 
 /// Serves one websocket until either side ends it.
@@ -104,6 +109,7 @@ pub(crate) async fn run(socket: WebSocket, node: Arc<Node>, cluster: Weak<Cluste
         reads: 0,
         watching: None,
         last_panel: None,
+        is_silent: false,
     };
     session.welcome();
     tokio::select! {
@@ -130,7 +136,7 @@ impl Session {
         self.outbox.event(&Event::Welcome { node: &self.node.name, nodes: nodes.collect() });
     }
 
-    /// Runs the session's event loop, until the client or the node ends it or the inbox closes.
+    /// Runs the session's event loop, until the client or the node ends it, the client vanishes or the inbox closes.
     async fn serve(
         &mut self,
         stream: &mut SplitStream<WebSocket>,
@@ -142,6 +148,8 @@ impl Session {
         panel_tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // The phase may have changed since the connection was accepted.
         phase.mark_changed();
+        let mut heartbeat = Heartbeat::new(Instant::now());
+        let mut ping_timer = pin!(sleep_until(heartbeat.deadline()));
         let mut incoming = None;
         loop {
             // A command waits until the inbox is empty. Otherwise an earlier message could miss a user who leaves,
@@ -158,10 +166,25 @@ impl Session {
                     Some(Frame::Ping(_) | Frame::Pong(_)) | None => {}
                 }
             }
+            let is_reading = incoming.is_none() && self.in_flight.len() < MAX_IN_FLIGHT;
+            if !is_reading {
+                heartbeat.handle_answer();
+            }
             tokio::select! {
-                frame = stream.next(), if incoming.is_none() && self.in_flight.len() < MAX_IN_FLIGHT => match frame {
-                    Some(Ok(frame)) => incoming = Some(frame),
-                    Some(Err(_)) | None => return,
+                frame = stream.next(), if is_reading => {
+                    let Some(Ok(frame)) = frame else { return };
+                    heartbeat.handle_answer();
+                    incoming = Some(frame);
+                }
+                () = &mut ping_timer => match heartbeat.handle_deadline(Instant::now()) {
+                    Due::Ping => {
+                        self.outbox.ping();
+                        ping_timer.as_mut().reset(heartbeat.deadline());
+                    }
+                    Due::Close => {
+                        self.is_silent = true;
+                        return;
+                    }
                 },
                 received = self.inbox.recv(), if !self.outbox.is_full() => match received {
                     Some(received) => self.recipients.deliver(received, &mut self.outbox),
@@ -170,6 +193,9 @@ impl Session {
                 Some(event) = feeds.recv(), if !self.outbox.has_backlog() => self.outbox.encoded(&event),
                 Ok(permit) = writer.reserve(), if !self.outbox.is_empty() => {
                     if let Some(frame) = self.outbox.pop() {
+                        if heartbeat.handle_sent(frame.clone().into_data().len()) {
+                            self.outbox.ping();
+                        }
                         permit.send(frame);
                     }
                 }
@@ -200,6 +226,7 @@ impl Session {
     async fn close(&mut self, writer: mpsc::Sender<Frame>) -> Option<()> {
         let (code, reason) = match self.inbox.closed_reason() {
             Some(ClosedReason::Overflow) => (close_code::AGAIN, "slow consumer: send queue overflowed"),
+            _ if self.is_silent => (close_code::AGAIN, "the client has answered no ping"),
             _ => (close_code::NORMAL, "bye"),
         };
         self.inbox.close();

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
@@ -21,6 +22,7 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::authorization::Caller;
 use super::channel::Client;
+use super::heartbeat::{Due, Heartbeat};
 use super::membership::{Membership, Outcome};
 use super::node::{self, Node};
 use super::topic::{Feeds, Topic, Work};
@@ -48,6 +50,9 @@ struct Socket {
     feeds: Feeds,
     /// The time from which the idle timeout counts.
     last_heard: Instant,
+    /// The server's pings. The clients' own heartbeats are too rare: a background tab can send only one a minute.
+    heartbeat: Heartbeat,
+    is_ping_due: bool,
     /// The frames of the current step, which are written before the next one.
     out: Vec<Outgoing>,
 }
@@ -94,9 +99,9 @@ pub(super) async fn serve(connection: Upgraded, node: Arc<Node>, caller: Caller,
             break Some(close);
         }
         if !is_reading {
-            socket.last_heard = Instant::now();
+            socket.handle_sign_of_life();
         }
-        if write(&mut ws, &mut socket.out).await.is_err() {
+        if write(&mut ws, &mut socket).await.is_err() {
             break None;
         }
     };
@@ -104,13 +109,21 @@ pub(super) async fn serve(connection: Upgraded, node: Arc<Node>, caller: Caller,
     tokio::join!(hang_up(ws, close), socket.drain());
 }
 
-async fn write(ws: &mut WebSocket, frames: &mut Vec<Outgoing>) -> Result<(), Error> {
-    for mut frame in frames.drain(..) {
+async fn write(ws: &mut WebSocket, socket: &mut Socket) -> Result<(), Error> {
+    if std::mem::take(&mut socket.is_ping_due) {
+        ws.feed(Message::Ping(Bytes::new())).await?;
+    }
+    for mut frame in socket.out.drain(..) {
         let mut kind = if frame.is_text() { Data::Text } else { Data::Binary };
+        let mut len = 0;
         while !frame.is_empty() {
             let fragment = frame.take(FRAGMENT_LEN);
+            len += fragment.len();
             ws.feed(Message::Frame(Frame::message(fragment, OpCode::Data(kind), frame.is_empty()))).await?;
             kind = Data::Continue;
+        }
+        if socket.heartbeat.handle_sent(len) {
+            ws.feed(Message::Ping(Bytes::new())).await?;
         }
     }
     // Flush even without a frame, so that pongs do not pile up for a client that does not read.
@@ -135,6 +148,8 @@ impl Socket {
             tasks: JoinSet::new(),
             feeds: Feeds::new(),
             last_heard: Instant::now(),
+            heartbeat: Heartbeat::new(Instant::now()),
+            is_ping_due: false,
             out: Vec::new(),
         }
     }
@@ -147,19 +162,31 @@ impl Socket {
         self.last_heard + self.client.node.settings.idle_timeout
     }
 
-    /// Returns the earliest of the socket's timers: the idle timeout, and each topic's gap, rejoin and renewal.
+    /// Returns the earliest of the socket's timers: the idle timeout, the ping, and each topic's gap, rejoin and renewal.
     fn next_deadline(&self) -> Instant {
         let of_topics = self
             .topics
             .values()
             .flat_map(|topic| [topic.gap_deadline(), topic.rejoin_deadline(), topic.renewal_deadline()]);
-        of_topics.flatten().fold(self.idle_deadline(), Instant::min)
+        let of_socket = self.idle_deadline().min(self.heartbeat.deadline());
+        of_topics.flatten().fold(of_socket, Instant::min)
+    }
+
+    fn handle_sign_of_life(&mut self) {
+        self.last_heard = Instant::now();
+        self.heartbeat.handle_answer();
     }
 
     fn handle_timeout(&mut self) -> Result<(), CloseFrame> {
         let now = Instant::now();
         if self.is_reading() && self.idle_deadline() <= now {
             return Err(close_frame(CloseCode::Policy, "no heartbeat"));
+        }
+        if self.heartbeat.deadline() <= now {
+            match self.heartbeat.handle_deadline(now) {
+                Due::Ping => self.is_ping_due = true,
+                Due::Close => return Err(close_frame(CloseCode::Policy, "no heartbeat")),
+            }
         }
         // Supabase's Swift client rejoins only after a reconnect. Until a client rejoins, it is told of no further gap.
         if self.topics.values().filter_map(Topic::rejoin_deadline).any(|deadline| deadline <= now) {
@@ -178,7 +205,7 @@ impl Socket {
     }
 
     fn handle_frame(&mut self, incoming: Result<Message, Error>) -> Result<(), CloseFrame> {
-        self.last_heard = Instant::now();
+        self.handle_sign_of_life();
         let message = incoming.map_err(|error| match error {
             Error::Capacity(_) => {
                 close_frame(CloseCode::Size, &format!("a frame may have at most {MAX_FRAME_LEN} bytes"))

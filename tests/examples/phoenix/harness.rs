@@ -10,7 +10,7 @@ use muster_router::transport::memory::Network;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
@@ -86,13 +86,24 @@ impl Server {
     }
 
     fn dial(&self) -> DuplexStream {
-        let (ours, theirs) = tokio::io::duplex(64 << 10);
+        self.dial_with_buffer(64 << 10)
+    }
+
+    fn dial_with_buffer(&self, bytes: usize) -> DuplexStream {
+        let (ours, theirs) = tokio::io::duplex(bytes);
         self.connections.send(theirs).unwrap();
         ours
     }
 
     pub(super) async fn connect(&self, path: &str) -> Client {
         self.try_connect(path, None).await.unwrap()
+    }
+
+    /// Connects through a stream that buffers as much as a TCP socket can.
+    pub(super) async fn connect_with_large_buffer(&self) -> Client {
+        let url = format!("ws://localhost{V2}");
+        let (ws, _) = tokio_tungstenite::client_async(url, self.dial_with_buffer(4 << 20)).await.unwrap();
+        Client::new(ws, true)
     }
 
     /// Opens a websocket, or returns the status of the refusal. It fails unless one of the `subprotocols` is selected.
@@ -219,13 +230,31 @@ impl Client {
     }
 
     pub(super) async fn receive(&mut self) -> Message {
-        timeout(TIMEOUT, self.ws.next()).await.expect("no frame arrived").unwrap().unwrap()
+        timeout(TIMEOUT, self.read()).await.expect("no frame arrived")
+    }
+
+    /// Waits for the next message, and answers pings meanwhile.
+    async fn read(&mut self) -> Message {
+        loop {
+            match self.ws.next().await.unwrap().unwrap() {
+                Message::Ping(_) => {}
+                message => return message,
+            }
+        }
+    }
+
+    /// Reads for this long, and sends nothing but the answers to pings.
+    pub(super) async fn listen(&mut self, duration: Duration) {
+        let deadline = Instant::now() + duration;
+        while let Ok(message) = timeout_at(deadline, self.read()).await {
+            self.handle(message);
+        }
     }
 
     /// Reads until no frame has arrived for longer than the leave delay.
     pub(super) async fn settle(&mut self) {
-        while let Ok(message) = timeout(LEAVE_DELAY * 3 / 2, self.ws.next()).await {
-            self.handle(message.unwrap().unwrap());
+        while let Ok(message) = timeout(LEAVE_DELAY * 3 / 2, self.read()).await {
+            self.handle(message);
         }
     }
 

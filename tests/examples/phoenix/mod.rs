@@ -7,6 +7,7 @@ mod app;
 
 mod authorization;
 mod harness;
+mod pings;
 mod posts;
 mod presence;
 mod sdks;
