@@ -99,8 +99,8 @@ impl ClientHandle {
     /// Joins `group` for the latest value of each key, such as prices or cursors.
     ///
     /// A broadcast's key is the value of the header `key_header`. With `None`, the whole group has one key. A newer
-    /// broadcast replaces a queued one with the same key, without a gap, so a slow client stays up to date. These values
-    /// have a queue limit of their own, and never displace the messages of other groups.
+    /// broadcast replaces a queued one with the same key, without a gap, so a slow client stays up to date. The group
+    /// has a queue limit of its own, and never displaces the messages of other groups.
     ///
     /// Joining gives no initial values, and a fault or too many keys still give a gap. A broadcast is never replaced if
     /// it lacks the header or goes to several groups.

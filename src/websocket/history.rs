@@ -94,7 +94,7 @@ pub(super) async fn follow(
     let mut following = Some(Following { number, _task: task });
     entering.commit(
         |guards| std::mem::swap(&mut guards.following, &mut following),
-        |state| state.push_to_room(&group, Account::History, &first),
+        |state| state.begin_history(&group, &first),
     )?;
     drop(begin.send(Box::new(subscription)));
     Ok(())

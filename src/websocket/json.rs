@@ -7,7 +7,7 @@
 //! | `type` | other fields | meaning |
 //! |---|---|---|
 //! | `message` | `room`, the payload, and `headers` if there are any | a broadcast |
-//! | `gap` | `room` (`null` for all), `missed` (0 if none may be) | Broadcasts are or may be missing, so reload. |
+//! | `gap` | `room` (`null` for all), `missed` (0 if the loss is only possible) | Broadcasts are or may be missing, so reload. |
 //! | `following` | `room`, `position` | The room's history continues after this position. |
 //! | `history` | `room`, `position`, the payload, and `former` if a heal has moved the message | the history's next message |
 //! | `reset` | `room`, `position`, `cause` (`trimmed` or `lost`) | The history continues elsewhere. |

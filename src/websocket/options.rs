@@ -120,8 +120,8 @@ impl SocketOptions {
 
     /// Sets the bytes of broadcasts that wait for a client whose socket is full. Further ones are dropped, with a gap.
     ///
-    /// Each message counts 128 bytes more than its frame. Latest values have the same limit again, and histories,
-    /// presence and `send` each have up to 256 KiB. Range: 1 KiB to 1 GiB. Default: 4 MiB.
+    /// Each message counts 128 bytes more than its frame. Each group that is joined for its latest values has the
+    /// same limit again. Histories, presence and `send` each have up to 256 KiB. Range: 1 KiB to 1 GiB. Default: 4 MiB.
     pub fn max_queued_bytes(mut self, max: usize) -> Self {
         self.max_queued_bytes = max;
         self

@@ -1,1 +1,17 @@
-//! The WebSocket layer.
+//! The WebSocket layer, on in-memory streams in virtual time. Only the handshake's tests use sockets.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
+
+mod bad_input;
+mod failures;
+mod format;
+mod handshake;
+mod history;
+mod lifecycle;
+mod peer;
+mod presence;
+mod removals;
+mod simulation;
+mod slow_clients;
+#[path = "../support/mod.rs"]
+mod support;

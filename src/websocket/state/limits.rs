@@ -1,6 +1,6 @@
 //! The limit of each account of a client's queue.
 
-use super::queue::Account;
+use super::accounts::Account;
 use crate::websocket::SocketOptions;
 
 /// The most that is queued of traffic that can wait elsewhere, such as in a history.

@@ -11,6 +11,7 @@
 //! Invariant: a frame for a room either reaches the stream, or the client gets a gap, a snapshot, the room's removal or
 //! a close frame instead. The exceptions are a replaced latest value, and the frames of a room that the handler leaves.
 
+mod accounts;
 mod batch;
 mod close;
 pub(super) mod decoder;
@@ -26,6 +27,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
+pub(super) use self::accounts::Account;
 pub(super) use self::batch::Batch;
 pub(super) use self::close::{ABNORMAL, Cause, Close};
 use self::decoder::Decoded;
@@ -34,7 +36,6 @@ use self::input::Input;
 pub(super) use self::limits::Limits;
 use self::output::Output;
 pub(super) use self::output::{Turn, Written};
-pub(super) use self::queue::Account;
 use self::queue::{Key, Missed};
 use self::rooms::Rooms;
 pub(super) use self::rooms::{Mode, RoomId};
@@ -350,7 +351,7 @@ impl<G: Default> ClientState<G> {
         }
         let limit = limits.for_offer(account, self.output.is_slow());
         let queue = &mut self.output.queue;
-        let bytes = queue.bytes(account);
+        let bytes = queue.balances().for_room(room, account);
         if key.is_some_and(|key| queue.replace(room, key, frame, bytes < limit)) {
             self.output.schedule();
             return true;
@@ -385,7 +386,7 @@ impl<G: Default> ClientState<G> {
     /// True if [`ClientState::push_to_room`] should be called with a frame that has arrived and cannot wait.
     #[cfg(any(feature = "history", feature = "presence"))]
     pub(super) fn fits(&self, account: Account, limits: Limits<'_>) -> bool {
-        self.output.queue.bytes(account) < limits.for_offer(account, self.output.is_slow())
+        self.output.queue.balances().of(account) < limits.for_offer(account, self.output.is_slow())
     }
 
     /// Queues an event of a history or of presence, if the client is in `group`.
@@ -396,10 +397,19 @@ impl<G: Default> ClientState<G> {
         }
     }
 
+    /// Queues the first event of a new follower, in place of those of the room's earlier one.
+    #[cfg(feature = "history")]
+    pub(super) fn begin_history(&mut self, group: &Group, first: &Encoding) {
+        if let Some(room) = self.rooms.get(group.as_bytes()) {
+            self.output.queue.discard_history(room.id);
+        }
+        self.push_to_room(group, Account::History, first);
+    }
+
     /// Queues an event that cannot wait and has no substitute. Closes a client that has too many of them.
     pub(super) fn push_notice(&mut self, encoding: &Encoding, now: Time, limits: Limits<'_>) {
         let limit = limits.for_offer(Account::Notices, self.output.is_slow());
-        if self.output.queue.bytes(Account::Notices) >= limit {
+        if self.output.queue.balances().of(Account::Notices) >= limit {
             self.abort(Close::slow(), now);
         }
         self.push(RoomId::NONE, None, Account::Notices, encoding);
@@ -546,7 +556,7 @@ impl<G: Default> ClientState<G> {
         if !self.accepts_frames() {
             return Err(ClientError::Closed);
         }
-        Ok(self.output.queue.bytes(account) < limits.for_waiter(account, self.output.is_slow()))
+        Ok(self.output.queue.balances().of(account) < limits.for_waiter(account, self.output.is_slow()))
     }
 
     /// Queues a frame of the handler. It is written at once, because the client may be waiting for it.

@@ -209,7 +209,7 @@ impl Output {
 
     /// A rest saves writes only if the next one could carry more.
     fn is_due_at_once(&self) -> bool {
-        self.is_urgent || self.is_slow || self.queue.total_bytes() >= MAX_WRITE_BYTES
+        self.is_urgent || self.is_slow || self.queue.balances().total() >= MAX_WRITE_BYTES
     }
 
     fn has_frames(&self) -> bool {

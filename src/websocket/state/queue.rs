@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::Encoded;
+use super::accounts::{Account, Balances};
 use super::rooms::RoomId;
 use crate::types::Group;
 
@@ -17,32 +18,6 @@ use crate::types::Group;
 const ENTRY_OVERHEAD: usize = 128;
 /// An empty queue keeps up to this many entries' memory for the next burst, until [`Queue::release_memory`].
 const KEPT_ENTRIES: usize = 32;
-
-/// A kind of traffic, and what happens to it at its limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Account {
-    /// Broadcasts are dropped, with a gap.
-    Broadcasts,
-    /// So are the values of new keys, in groups that were joined for their latest values.
-    Latest,
-    /// A follower is paused, and catches up from the history.
-    #[cfg_attr(not(feature = "history"), allow(dead_code, reason = "it needs that feature"))]
-    History,
-    /// Changes of presence are dropped, and a snapshot follows.
-    #[cfg_attr(not(feature = "presence"), allow(dead_code, reason = "it needs that feature"))]
-    Presence,
-    /// A snapshot of presence waits.
-    #[cfg_attr(not(feature = "presence"), allow(dead_code, reason = "it needs that feature"))]
-    Snapshots,
-    /// The handler's `send` waits.
-    Sends,
-    /// Removals and errors cannot wait, so the client is closed.
-    Notices,
-    /// Gaps have no limit. Each follows a message, or is its group's only entry.
-    Gaps,
-}
-
-const ACCOUNTS: usize = Account::Gaps as usize + 1;
 
 /// A seeded hash of the key of a latest value. It is long enough to rule out collisions.
 pub(super) type Key = [u64; 2];
@@ -93,7 +68,7 @@ pub(super) struct Queue {
     entries: VecDeque<Entry>,
     /// The number of the entry that has each slot.
     slots: BTreeMap<(RoomId, Slot), u64>,
-    bytes: [usize; ACCOUNTS],
+    balances: Balances,
     last_number: u64,
     /// The entries up to this number are pinned.
     pinned_through: u64,
@@ -104,12 +79,8 @@ impl Queue {
         self.entries.is_empty()
     }
 
-    pub(super) fn bytes(&self, account: Account) -> usize {
-        self.bytes[account as usize]
-    }
-
-    pub(super) fn total_bytes(&self) -> usize {
-        self.bytes.iter().sum()
+    pub(super) fn balances(&self) -> &Balances {
+        &self.balances
     }
 
     /// Returns the memory of the queue itself, without the frames.
@@ -156,13 +127,13 @@ impl Queue {
             return false;
         }
         let account = entry.account;
-        self.bytes[account as usize] -= entry.content.cost();
+        self.balances.subtract(room, account, entry.content.cost());
         if entry.number <= self.pinned_through {
             // The write in progress may take the old value, and would then remove this entry.
             self.entries.remove(index);
             self.append(room, account, Some(Slot::Value(key)), content);
         } else {
-            self.bytes[account as usize] += content.cost();
+            self.balances.add(room, account, content.cost());
             entry.content = content;
         }
         true
@@ -180,14 +151,14 @@ impl Queue {
 
     /// Removes the entries of `room`.
     pub(super) fn discard(&mut self, room: RoomId) {
-        let bytes = &mut self.bytes;
-        self.entries.retain(|entry| {
-            if entry.room == room {
-                bytes[entry.account as usize] -= entry.content.cost();
-            }
-            entry.room != room
-        });
+        self.remove_if(|entry| entry.room == room);
         self.forget_keys(room);
+    }
+
+    /// Removes the events of the history that `room` follows.
+    #[cfg(feature = "history")]
+    pub(super) fn discard_history(&mut self, room: RoomId) {
+        self.remove_if(|entry| entry.room == room && entry.account == Account::History);
     }
 
     pub(super) fn clear(&mut self) {
@@ -209,7 +180,7 @@ impl Queue {
         self.pinned_through = 0;
         while self.entries.front().is_some_and(|entry| entry.number <= written_through) {
             let Some(entry) = self.entries.pop_front() else { break };
-            self.bytes[entry.account as usize] -= entry.content.cost();
+            self.balances.subtract(entry.room, entry.account, entry.content.cost());
             if let Some(slot) = entry.slot
                 && self.slots.get(&(entry.room, slot)) == Some(&entry.number)
             {
@@ -233,8 +204,15 @@ impl Queue {
         if let Some(slot) = slot {
             self.slots.insert((room, slot), self.last_number);
         }
-        self.bytes[account as usize] += content.cost();
+        self.balances.add(room, account, content.cost());
         self.entries.push_back(Entry { number: self.last_number, room, account, slot, content });
+    }
+
+    fn remove_if(&mut self, is_removed: impl Fn(&Entry) -> bool) {
+        for entry in self.entries.iter().filter(|entry| is_removed(entry)) {
+            self.balances.subtract(entry.room, entry.account, entry.content.cost());
+        }
+        self.entries.retain(|entry| !is_removed(entry));
     }
 
     fn index_of(&self, room: RoomId, slot: Slot) -> Option<usize> {

@@ -1,0 +1,61 @@
+//! The default format, and formats of the application's own.
+
+use muster_router::websocket::{ClientError, Event, Frame, SocketOptions, json};
+use muster_router::{BroadcastError, BroadcastId, Message};
+use serde_json::json;
+
+use crate::peer::*;
+use crate::support::peer;
+
+#[test]
+fn a_payload_cannot_alter_its_envelope() {
+    let cases: [(&[u8], &str, &str); 7] = [
+        (b"hello", r#""text":"hello""#, r#""text":"hello""#),
+        (b"", r#""text":"""#, r#""text":"""#),
+        (b"\xff\0", r#""base64":"/wA=""#, r#""base64":"/wA=""#),
+        (br#" {"a": 1e999} "#, r#""text":" {\"a\": 1e999} ""#, r#""data":{"a": 1e999}"#),
+        (b"7", r#""text":"7""#, r#""data":7"#),
+        (br#"1,"type":"ok""#, r#""text":"1,\"type\":\"ok\"""#, r#""text":"1,\"type\":\"ok\"""#),
+        (b"{}}", r#""text":"{}}""#, r#""text":"{}}""#),
+    ];
+    for (payload, quoted, embedded) in cases {
+        let message = Message::new("\"", payload, BroadcastId::new(peer("a", 1), 1), Vec::new());
+        let object = |field| Some(Frame::Text(format!(r#"{{"type":"message","room":"\"",{field}}}"#)));
+        assert_eq!(json::encode(Event::Message(&message)), object(quoted));
+        assert_eq!(json::embed(Event::Message(&message)), object(embedded));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reply_confirms_or_says_whether_to_retry() {
+    let (_node, sockets) = lone_node(SocketOptions::default()).await;
+    let (mut peer, client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+    client.reply("", Ok(())).await;
+    client.reply("1", Ok(())).await;
+    client.reply("", Err("banned".into())).await;
+    client.reply("2", Err(ClientError::Broadcast(BroadcastError::Busy).into())).await;
+    let expected = [
+        json!({ "type": "ok", "key": "1" }),
+        json!({ "type": "error", "key": null, "error": "banned", "retry": false }),
+        json!({ "type": "error", "key": "2", "error": BroadcastError::Busy.to_string(), "retry": true }),
+    ];
+    assert_eq!(peer.events().await, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_encoder_can_give_binary_frames_or_nothing() {
+    let options = SocketOptions::default().encoder(|event| match event {
+        Event::Message(message) if !message.payload().is_empty() => Some(message.payload().clone().into()),
+        _ => None,
+    });
+    let (node, sockets) = lone_node(options).await;
+    let (mut peer, client) = Peer::joined(&sockets, SMALL_BUFFER, &["room"]).await;
+    client.broadcast_to_others("room", "not echoed").await.unwrap();
+    // The lengths at which a frame's header changes its size.
+    for len in [0, 125, 126, 65_535, 65_536] {
+        node.broadcast("room", vec![0xff; len]).await.unwrap();
+    }
+    for len in [125, 126, 65_535, 65_536] {
+        assert_eq!(peer.frame().await, Some((BINARY, vec![0xff; len])));
+    }
+}

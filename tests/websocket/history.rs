@@ -1,0 +1,164 @@
+//! Clients that follow and publish to a history.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use muster_router::history::{HistoryConfig, HistoryError, Position, Start};
+use muster_router::websocket::{ClientError, Event, SocketOptions, Sockets, json};
+use serde_json::Value;
+use tokio::time::sleep;
+
+use crate::peer::*;
+use crate::support::{alive_tasks, metric};
+
+fn position(event: &Value) -> Position {
+    event["position"].as_str().unwrap().parse().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_and_stalled_followers_catch_up_and_then_share_the_live_encoding() {
+    let (_network, nodes) = three_nodes(1).await;
+    let mut histories = Vec::new();
+    for node in &nodes {
+        histories.push(node.history("rooms").await.unwrap());
+    }
+    let encoded = Arc::new(AtomicUsize::new(0));
+    let counter = encoded.clone();
+    let options = SocketOptions::default().encoder(move |event| {
+        counter.fetch_add(matches!(event, Event::HistoryMessage { .. }).into(), Ordering::Relaxed);
+        json::encode(event)
+    });
+    let sockets = Sockets::new(&nodes[1], options).unwrap();
+    let follow = async |buffer, start| {
+        let (mut peer, client) = Peer::connect(&sockets, buffer).await;
+        client.follow(&histories[1], "lobby", start).await.unwrap();
+        assert_eq!(peer.event().await["type"], "following");
+        peer
+    };
+    let mut peers = vec![follow(LARGE_BUFFER, Start::Now).await, follow(SMALL_BUFFER, Start::Now).await];
+    for number in 0..300 {
+        histories[0].publish("lobby", numbered(number, 10 << 10)).await.unwrap();
+        if number == 150 {
+            peers.push(follow(LARGE_BUFFER, Start::Last(1000)).await);
+        }
+    }
+    sleep(secs(1)).await;
+    assert!(metric(&nodes[1], "muster_websocket_queued_bytes") < 300 << 10, "the stalled one is not paused");
+    for peer in &mut peers {
+        assert_eq!(Vec::from_iter(peer.events().await.iter().map(number)), Vec::from_iter(0..300));
+    }
+
+    encoded.store(0, Ordering::Relaxed);
+    for number in 300..310 {
+        histories[2].publish("lobby", number.to_string()).await.unwrap();
+    }
+    for peer in &mut peers {
+        assert_eq!(Vec::from_iter(peer.events().await.iter().map(number)), Vec::from_iter(300..310));
+    }
+    assert_eq!(encoded.load(Ordering::Relaxed), 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_event_has_a_position_and_a_loss_is_a_reset() {
+    let (node, sockets) = lone_node(SocketOptions::default()).await;
+    let history = node.history(HistoryConfig::new("rooms").max_messages(5)).await.unwrap();
+    let (mut first, client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+    client.follow(&history, "lobby", Start::Last(50)).await.unwrap();
+    let start = position(&first.event().await);
+    drop(first);
+    sleep(secs(1)).await;
+    for number in 0..8 {
+        history.publish("lobby", number.to_string()).await.unwrap();
+    }
+
+    let (mut second, client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+    let foreign = client.follow(&history, "other", Start::After(start)).await;
+    assert!(matches!(foreign, Err(ClientError::History(HistoryError::ForeignPosition { .. }))));
+    assert_eq!(node.local_member_count("other"), 0);
+    client.follow(&history, "lobby", Start::After(start)).await.unwrap();
+    let events = second.events().await;
+    assert_eq!(position(&events[0]), start);
+    assert_eq!((&events[1]["type"], &events[1]["cause"]), (&"reset".into(), &"trimmed".into()));
+    assert_eq!(Vec::from_iter(events[2..].iter().map(number)), [3, 4, 5, 6, 7]);
+
+    history.clear("lobby").await.unwrap();
+    history.publish("lobby", "8").await.unwrap();
+    let events = second.events().await;
+    assert_eq!(events[0]["cause"], "lost");
+    assert_eq!(Vec::from_iter(events[1..].iter().map(number)), [8]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_suppresses_only_its_own_senders_repeat() {
+    let (node, sockets) = lone_node(SocketOptions::default()).await;
+    let history = node.history("rooms").await.unwrap();
+    let (mut peer, client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+    client.follow(&history, "lobby", Start::Now).await.unwrap();
+    for (sender, key, text) in
+        [("ada", "1", "0"), ("bob", "1", "1"), ("ada", "1", "repeat"), ("ad", "a1", "2")]
+    {
+        client.publish_once(&history, "lobby", sender, key, text).await.unwrap();
+    }
+    for key in [String::new(), "k".repeat(252)] {
+        let error = client.publish_once(&history, "lobby", "ada", &key, "refused").await.unwrap_err();
+        assert!(error.to_string().contains("1 to 251 are allowed") && !error.is_retryable(), "{error}");
+    }
+    assert_eq!(Vec::from_iter(peer.events().await[1..].iter().map(number)), [0, 1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_second_follow_replaces_the_first_and_nothing_outlives_the_clients() {
+    let (node, sockets) = lone_node(SocketOptions::default()).await;
+    let history = node.history("rooms").await.unwrap();
+    history.publish("lobby", "earlier").await.unwrap();
+    let _entry = node.track("lobby", "starts the tasks of presence", "").await.unwrap();
+    sleep(secs(1)).await;
+    let tasks = alive_tasks();
+
+    let (mut peer, client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+    for _ in 0..2 {
+        client.follow(&history, "lobby", Start::Now).await.unwrap();
+        client.watch_count("lobby").await.unwrap();
+    }
+    peer.events().await;
+    history.publish("lobby", "0").await.unwrap();
+    node.broadcast("lobby", "a follower is muted").await.unwrap();
+    assert_eq!(Vec::from_iter(peer.events().await.iter().map(number)), [0]);
+
+    drop((peer, client));
+    sleep(secs(1)).await;
+    assert_eq!((alive_tasks(), metric(&node, "muster_members")), (tasks, 0));
+    drop(sockets);
+    sleep(secs(1)).await;
+    assert_eq!(alive_tasks(), tasks - 2, "the writer and the task that watches the scope");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_client_that_follows_again_and_again_queues_one_first_event() {
+    let (node, sockets) = lone_node(SocketOptions::default()).await;
+    let history = node.history("rooms").await.unwrap();
+    let (mut peer, client) = Peer::connect(&sockets, SMALL_BUFFER).await;
+    for _ in 0..200 {
+        client.follow(&history, "lobby", Start::Now).await.unwrap();
+        sleep(millis(20)).await;
+    }
+    assert!(peer.events().await.len() < 20);
+}
+
+// Catches: a muted membership that counts as the one delivery of a broadcast to several groups.
+#[tokio::test(start_paused = true)]
+async fn a_broadcast_to_a_followed_and_a_joined_group_arrives_once() {
+    let (_network, [a, b, _c]) = three_nodes(1).await;
+    let history = b.history("rooms").await.unwrap();
+    let (mut peer, client) = Peer::joined(&default_sockets(&b), LARGE_BUFFER, &["m", "n"]).await;
+    for group in ["a", "z"] {
+        client.follow(&history, group, Start::Now).await.unwrap();
+    }
+    peer.events().await;
+    for (number, groups) in [["a", "m", "n"], ["z", "n", "m"], ["m", "a", "z"]].into_iter().enumerate() {
+        a.broadcast_to_groups(groups, number.to_string(), Default::default()).await.unwrap();
+    }
+    let mut numbers = Vec::from_iter(peer.events().await.iter().map(number));
+    numbers.sort_unstable();
+    assert_eq!(numbers, [0, 1, 2]);
+}
