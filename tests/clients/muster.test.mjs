@@ -1,0 +1,492 @@
+// The rules of the browser module, with a fake WebSocket and mock timers: node --test muster.test.mjs
+// It needs Node.js 20.11 and no package.
+import assert from 'node:assert/strict'
+import { readFileSync } from 'node:fs'
+import { afterEach, beforeEach, mock, test } from 'node:test'
+
+// Node.js 20 would load a `.js` file as CommonJS.
+const source = readFileSync(new URL('../../src/websocket/muster.js', import.meta.url), 'utf8')
+const { connect } = await import(`data:text/javascript,${encodeURIComponent(`${source}\n//# sourceURL=muster.js`)}`)
+
+const ADDRESS = 'ws://chat.test/socket'
+const HEARTBEAT = { type: 'heartbeat', interval: 15_000 }
+let sockets, reported, monotonic, dateOffset
+
+/** Its methods other than `send` and `close` play the server. */
+class FakeSocket {
+  sent = []
+  bufferedAmount = 0
+  isClosed = false
+
+  constructor(url) {
+    this.url = url
+    this.createdAt = monotonic
+    sockets.push(this)
+  }
+
+  send(text) {
+    assert(this.isOpen && !this.isClosed, 'a frame was sent on a socket that is not open')
+    this.sent.push(JSON.parse(text))
+  }
+
+  close() {
+    this.isClosed = true
+  }
+
+  emit(...frames) {
+    this.isOpen = true
+    for (const frame of frames) this.onmessage?.({ data: JSON.stringify({ room: 'r', ...frame }) })
+  }
+
+  end(code = 1006) {
+    this.isClosed = true
+    this.onclose?.({ code, reason: '' })
+  }
+
+  /** Checks that exactly one request has been sent since the last call, and returns its key. */
+  expect(type, fields = {}) {
+    const requests = this.sent.splice(0)
+    assert.deepEqual(requests, [{ type, room: 'r', key: requests[0]?.key, ...fields }])
+    return requests[0].key
+  }
+
+  confirm(type, fields) {
+    this.emit({ type: 'ok', key: this.expect(type, fields) })
+  }
+
+  refuse(key, retry) {
+    this.emit({ type: 'error', key, error: 'no', retry })
+  }
+}
+
+beforeEach(() => {
+  sockets = []
+  reported = []
+  monotonic = 0
+  dateOffset = 0
+  globalThis.WebSocket = FakeSocket
+  globalThis.reportError = error => reported.push(error.message)
+  mock.timers.enable({ apis: ['setTimeout', 'setInterval'] })
+  mock.method(Date, 'now', () => monotonic + dateOffset)
+  mock.method(performance, 'now', () => monotonic)
+  let seed = 1
+  mock.method(Math, 'random', () => (seed = (seed * 48_271) % 2_147_483_647) / 2_147_483_647)
+})
+
+afterEach(() => {
+  mock.timers.reset()
+  mock.restoreAll()
+})
+
+const settle = () => new Promise(resolve => setImmediate(resolve))
+
+/** Lets time pass. `living` sends heartbeats meanwhile. */
+async function pass(ms, living) {
+  for (let passed = 0; passed < ms; passed += 50) {
+    monotonic += 50
+    mock.timers.tick(50)
+    living?.emit(HEARTBEAT)
+    await settle()
+  }
+}
+
+async function nextAttempt() {
+  const count = sockets.length
+  for (const start = monotonic; sockets.length === count; await pass(50)) {
+    assert(monotonic - start < 60_000, 'no attempt to connect')
+  }
+  return sockets.at(-1)
+}
+
+async function accept() {
+  const socket = await nextAttempt()
+  socket.emit(HEARTBEAT)
+  return socket
+}
+
+/** Returns callbacks that add their names and first arguments to `log`. */
+function recorder(log) {
+  const names = ['Join', 'Message', 'Gap', 'Reset', 'Presence', 'Count', 'End']
+  return Object.fromEntries(names.map(name => [`on${name}`, (...values) => log.push([name, ...values.slice(0, 1)])]))
+}
+
+/** Connects, and joins the room `r` at the position `p0`. */
+async function joined(options) {
+  const log = []
+  const chat = connect(ADDRESS, options)
+  const room = chat.join('r', recorder(log))
+  const socket = await accept()
+  socket.emit(following('p0'), { type: 'ok', key: socket.expect('join') })
+  assert.deepEqual(log.splice(0), [['Join']])
+  return { chat, room, socket, log }
+}
+
+const following = position => ({ type: 'following', position })
+const history = position => ({ type: 'history', position, text: position })
+const outcome = promise => promise.then(() => 'confirmed', error => error.outcome)
+
+test('refused handshakes are repeated with a growing, limited and random delay', async () => {
+  connect(ADDRESS)
+  for (let count = 0; count < 12; count++) (await nextAttempt()).end()
+  const delays = sockets.slice(1).map((socket, index) => socket.createdAt - sockets[index].createdAt)
+  for (const [index, delay] of delays.entries()) {
+    const longest = Math.min(500 * 2 ** index, 10_000)
+    assert(longest / 2 <= delay && delay <= longest, `${delays}`)
+  }
+  assert(new Set(delays.slice(5)).size > 3, `${delays}`)
+})
+
+test('only a connection that has lasted resets the back-off', async () => {
+  connect(ADDRESS)
+  for (let count = 0; count < 7; count++) (await accept()).end(1011)
+  assert(sockets[6].createdAt - sockets[5].createdAt >= 5000)
+  const socket = await accept()
+  await pass(10_000)
+  socket.end(1012)
+  await pass(500)
+  assert.equal(sockets.length, 9)
+})
+
+test('the close code decides on a reconnect', async () => {
+  for (const code of [1001, 1005, 1006, 1011, 1012, 1013, 3000, 3999]) {
+    const { chat, socket } = await joined()
+    socket.end(code)
+    assert.equal(chat.state, 'reconnecting')
+    await accept()
+    assert.equal(chat.state, 'connected')
+    chat.close()
+  }
+  const codes = [1000, 1002, 1003, 1007, 1008, 1009, 4000, 4999]
+  sockets = []
+  for (const code of codes) {
+    const states = []
+    const { room, socket, log } = await joined({ onState: (state, close) => states.push([state, close?.code]) })
+    const outcomes = [room.send(1), room.send(2)].map(outcome)
+    socket.end(code)
+    assert.deepEqual(states, [['connected', undefined], ['closed', code]])
+    assert.deepEqual(log, [['End', code === 1008 ? 'removed' : 'closed']])
+    assert.deepEqual(await Promise.all(outcomes), ['unknown', 'unsent'])
+  }
+  await pass(20_000)
+  assert.equal(sockets.length, codes.length)
+})
+
+test('a removal from everything is final even if its close frame is lost', async () => {
+  const { chat, socket, log } = await joined()
+  socket.emit({ type: 'removed', room: null })
+  socket.end(1006)
+  await pass(20_000)
+  assert.deepEqual([chat.state, sockets.length, log], ['closed', 1, [['End', 'removed']]])
+})
+
+test('each attempt asks for its URL, and survives a function that fails or hangs', async () => {
+  const answers = [() => Promise.reject(new Error('no token')), () => new Promise(() => {}), () => 'https://b.test/?t=1']
+  connect(() => answers.shift()())
+  assert.equal((await nextAttempt()).url, 'wss://b.test/?t=1')
+  assert.deepEqual(reported, ['no token'])
+})
+
+test('close ends the back-off, and an attempt that waits for its URL', async () => {
+  const { chat, socket } = await joined()
+  socket.end()
+  chat.close()
+  let answer
+  const waiting = connect(() => new Promise(resolve => (answer = resolve)))
+  await pass(50)
+  waiting.close()
+  answer(ADDRESS)
+  await pass(20_000)
+  assert.equal(sockets.length, 1)
+  assert.equal(await outcome(chat.send('r', 1)), 'unsent')
+  assert.throws(() => chat.join('r'), /closed/)
+})
+
+test('an attempt that hangs is given up', async () => {
+  connect(ADDRESS)
+  const first = await nextAttempt()
+  const second = await nextAttempt()
+  assert(first.isClosed)
+  assert(10_000 < second.createdAt && second.createdAt <= 13_000, `${second.createdAt}`)
+})
+
+test('two intervals without any frame end a connection', async () => {
+  const { chat, socket } = await joined()
+  socket.emit({ type: 'heartbeat', interval: 2000 })
+  for (let count = 0; count < 5; count++) {
+    await pass(3900)
+    socket.emit({ type: 'message', text: '' })
+  }
+  assert.equal(chat.state, 'connected')
+  await pass(6000)
+  assert(socket.isClosed)
+  assert.equal(chat.state, 'reconnecting')
+})
+
+test('a late timer does not end a connection whose frames are waiting', async () => {
+  const { chat, socket } = await joined()
+  for (let count = 0; count < 3; count++) {
+    monotonic += 60_000
+    await pass(1000)
+    socket.emit(HEARTBEAT)
+  }
+  assert.deepEqual([chat.state, sockets.length], ['connected', 1])
+})
+
+test('after a sleep, the dead socket is replaced within seconds', async () => {
+  const { socket } = await joined()
+  dateOffset += 3_600_000
+  await pass(2500)
+  assert.deepEqual([socket.isClosed, sockets.length], [true, 2])
+})
+
+test('a rejoin resumes from the last position received, and then tells of a gap', async () => {
+  const { room, socket, log } = await joined()
+  socket.end()
+  const second = await accept()
+  second.emit(following('p0'), history('p1'))
+  assert.deepEqual(log.splice(0), [['Message', 'p1']])
+  second.confirm('join', { position: 'p0' })
+  assert.deepEqual(log, [['Join'], ['Gap', 0]])
+  const sent = room.send(1)
+  second.emit({ type: 'ok', key: second.expect('send', { data: 1 }), position: 'p9' })
+  await sent
+  second.end()
+  second.emit(history('p2'))
+  const third = await accept()
+  third.expect('join', { position: 'p1' })
+})
+
+test('unconfirmed messages are repeated under their keys, in order, after the rejoin', async () => {
+  const { room, socket } = await joined()
+  const outcomes = [room.send(1), room.send(2)].map(outcome)
+  const key = socket.expect('send', { data: 1 })
+  assert.match(key, /^[0-9a-f]{32}$/)
+  socket.end()
+  outcomes.push(outcome(room.send(3)))
+  const second = await accept()
+  second.confirm('join', { position: 'p0' })
+  second.confirm('send', { data: 1, key })
+  assert.notEqual(second.sent[0].key, key)
+  second.confirm('send', { data: 2 })
+  second.confirm('send', { data: 3 })
+  assert.deepEqual(await Promise.all(outcomes), ['confirmed', 'confirmed', 'confirmed'])
+})
+
+test('no message overtakes one that is retried, and other rooms do not wait', async () => {
+  const { chat, room, socket } = await joined()
+  const outcomes = [room.send(1), room.send(2)].map(outcome)
+  const key = socket.expect('send', { data: 1 })
+  socket.refuse(key, true)
+  outcomes.push(outcome(chat.send('other', 3)))
+  socket.confirm('send', { room: 'other', data: 3 })
+  await pass(500)
+  socket.confirm('send', { data: 1, key })
+  socket.refuse(socket.expect('send', { data: 2 }), false)
+  assert.deepEqual(await Promise.all(outcomes), ['confirmed', 'refused', 'confirmed'])
+})
+
+test('the refusal of a repeat leaves the outcome unknown', async () => {
+  const { room, socket } = await joined()
+  const sent = assert.rejects(room.send(1), { outcome: 'unknown', message: /^no; .* unknown$/ })
+  socket.refuse(socket.expect('send', { data: 1 }), true)
+  await pass(500)
+  socket.refuse(socket.expect('send', { data: 1 }), false)
+  await sent
+})
+
+test('a message fails after a minute, even if the date is set back, and the next one goes out', async () => {
+  const { room, socket } = await joined()
+  const outcomes = [room.send(1), room.send(2)].map(outcome)
+  socket.expect('send', { data: 1 })
+  dateOffset -= 3_600_000
+  await pass(59_000, socket)
+  outcomes.push(outcome(room.send(3)))
+  assert.deepEqual(socket.sent, [])
+  await pass(2000, socket)
+  socket.confirm('send', { data: 3 })
+  assert.deepEqual(await Promise.all(outcomes), ['unknown', 'unsent', 'confirmed'])
+})
+
+test('a message is not repeated after a sleep, even before the next timer', async () => {
+  const { room, socket } = await joined()
+  const sent = outcome(room.send(1))
+  socket.end()
+  const second = await accept()
+  dateOffset += 120_000
+  second.confirm('join', { position: 'p0' })
+  assert.deepEqual(second.sent, [])
+  assert.equal(await sent, 'unknown')
+})
+
+test('a message above the limit in bytes fails alone', async () => {
+  const { room, socket } = await joined()
+  await assert.rejects(room.send('é'.repeat(33_000)), { outcome: 'unsent', message: /limit is 65536/ })
+  assert.throws(() => room.notify('é'.repeat(33_000)), /limit is 65536/)
+  const sent = room.send('e'.repeat(33_000))
+  socket.confirm('send', { data: 'e'.repeat(33_000) })
+  await sent
+})
+
+test('unconfirmed messages are limited to 1 MiB', async () => {
+  const { room, socket } = await joined({ maxMessageBytes: 1 << 20 })
+  const data = 'x'.repeat(400_000)
+  room.send(data)
+  room.send(data)
+  await assert.rejects(room.send(data), { outcome: 'unsent', message: /still unconfirmed/ })
+  socket.confirm('send', { data })
+  const sent = room.send(data)
+  socket.confirm('send', { data })
+  socket.confirm('send', { data })
+  await sent
+})
+
+test('notify has no key, and is neither buffered nor repeated', async () => {
+  const { room, socket } = await joined()
+  assert.equal(room.notify('typing'), true)
+  socket.bufferedAmount = 2 << 20
+  assert.equal(room.notify('typing'), false)
+  assert.deepEqual(socket.sent, [{ type: 'send', room: 'r', data: 'typing' }])
+  socket.end()
+  assert.equal(room.notify('typing'), false)
+  const second = await accept()
+  assert.equal(room.notify('typing'), false)
+  second.confirm('join', { position: 'p0' })
+  assert.deepEqual(second.sent, [])
+})
+
+test('a join that fails with retry is repeated from where its first attempt got', async () => {
+  const log = []
+  const room = connect(ADDRESS).join('r', { ...recorder(log), position: 'p0' })
+  const sent = room.send(1)
+  const socket = await accept()
+  socket.emit(following('p0'), history('p1'))
+  socket.refuse(socket.expect('join', { position: 'p0' }), true)
+  assert.deepEqual(socket.sent, [])
+  await pass(500)
+  socket.emit(history('p2'), following('p1'), history('p2'))
+  socket.confirm('join', { position: 'p1' })
+  socket.confirm('send', { data: 1 })
+  await sent
+  assert.deepEqual(log, [['Message', 'p1'], ['Message', 'p2'], ['Join']])
+})
+
+test('a refused rejoin ends the room and its messages', async () => {
+  const { room, socket, log } = await joined()
+  const outcomes = [room.send(1), room.send(2)].map(outcome)
+  socket.end()
+  const second = await accept()
+  second.refuse(second.expect('join', { position: 'p0' }), false)
+  second.confirm('leave')
+  assert.deepEqual(await Promise.all(outcomes), ['unknown', 'unsent'])
+  assert.deepEqual([log, second.sent], [[['End', 'refused']], []])
+})
+
+test('a room is not rejoined after a removal, unless the page joins it', async () => {
+  const { chat, room, socket, log } = await joined()
+  const outcomes = [room.send(1), room.send(2)].map(outcome)
+  socket.emit({ type: 'removed' }, history('p1'))
+  socket.confirm('send', { data: 1 })
+  outcomes.push(outcome(room.send(3)))
+  assert.deepEqual(await Promise.all(outcomes), ['confirmed', 'unsent', 'unsent'])
+  socket.end()
+  const second = await accept()
+  assert.deepEqual([log, second.sent], [[['End', 'removed']], []])
+  chat.join('r')
+  second.expect('join')
+})
+
+test('a new join gets no event from before the leave, even if the server refuses the leave', async () => {
+  const { chat, room, socket, log } = await joined()
+  assert.throws(() => chat.join('r'), /joined already/)
+  room.leave()
+  const newLog = []
+  chat.join('r', recorder(newLog))
+  socket.emit(history('p1'), { type: 'message', text: 'old' }, { type: 'presence', entries: [] }, { type: 'removed' })
+  socket.refuse(socket.expect('leave'), false)
+  socket.emit(history('p2'), following('p0'), history('p1'))
+  socket.confirm('join')
+  assert.deepEqual([log, newLog], [[], [['Message', 'p1'], ['Join']]])
+})
+
+test('a leave waits for earlier messages, also across a reconnect', async () => {
+  const { room, socket, log } = await joined()
+  const sent = room.send(1)
+  room.leave()
+  assert.equal(await outcome(room.send(2)), 'unsent')
+  const key = socket.expect('send', { data: 1 })
+  socket.end()
+  const second = await accept()
+  second.confirm('join', { position: 'p0' })
+  second.confirm('send', { data: 1, key })
+  second.confirm('leave')
+  await sent
+  assert.deepEqual([log, second.sent], [[], []])
+})
+
+test('trimmed continues, and lost starts again without a position', async () => {
+  const { room, socket, log } = await joined()
+  socket.emit({ type: 'reset', cause: 'trimmed', position: 'p5' })
+  assert.deepEqual([room.position, socket.sent], ['p5', []])
+  socket.emit({ type: 'reset', cause: 'lost', position: 'p3' }, history('q4'), following('p2'), history('p3'), history('q4'))
+  socket.confirm('join')
+  assert.deepEqual(log, [['Reset', 'trimmed'], ['Reset', 'lost'], ['Message', 'p3'], ['Message', 'q4'], ['Join']])
+})
+
+test('lost before the confirmation of a rejoin starts again too', async () => {
+  const { socket, log } = await joined()
+  socket.end()
+  const second = await accept()
+  second.emit(following('p0'), { type: 'reset', cause: 'lost', position: 'q0' }, history('q1'))
+  second.confirm('join', { position: 'p0' })
+  second.emit(history('q2'), following('q0'), history('q1'))
+  second.confirm('join')
+  assert.deepEqual(log, [['Reset', 'lost'], ['Message', 'q1'], ['Join'], ['Gap', 0]])
+})
+
+test('presence follows changes, and a snapshot replaces it', async () => {
+  const { room, socket, log } = await joined()
+  const [ann, bob, away] = [['1', 'ann', 0], ['2', 'bob', 0], ['1', 'ann', 1]].map(([id, key, data]) => ({ id, key, data }))
+  socket.emit({ type: 'presence', entries: [ann] }, { type: 'presence_diff', joined: [away, bob], left: [] })
+  socket.emit({ type: 'presence_diff', joined: [], left: ['1'] }, { type: 'presence', entries: [ann] })
+  socket.emit({ type: 'presence_count', keys: 1, entries: 2 })
+  const lists = [[ann], [away, bob], [bob], [ann]]
+  assert.deepEqual(log, [...lists.map(list => ['Presence', list]), ['Count', { keys: 1, entries: 2 }]])
+  assert.deepEqual(room.presence, [ann])
+})
+
+test('payloads are decoded, gaps are told, and other frames do no harm', async () => {
+  const unhandled = []
+  const { socket, log } = await joined({ onUnhandled: frame => unhandled.push(frame.type) })
+  for (const data of ['text', 'null', '1', new ArrayBuffer(1)]) socket.onmessage({ data })
+  socket.emit({ type: 'new' }, { type: 'error', key: null }, { type: 'message', room: 'other' })
+  socket.emit({ type: 'message', data: null }, { type: 'message', text: '' }, { type: 'message', base64: '/wA=' })
+  socket.emit({ type: 'gap', missed: 3 }, { type: 'gap', room: null, missed: 0 })
+  assert.deepEqual(log, [['Message', null], ['Message', ''], ['Message', Uint8Array.of(255, 0)], ['Gap', 3], ['Gap', 0]])
+  assert.deepEqual(unhandled, ['error', 'message'])
+})
+
+test('a callback that throws is reported, and breaks nothing', async () => {
+  const throwing = name => () => assert.fail(name)
+  const chat = connect(ADDRESS, { onState: throwing('state') })
+  const sent = chat.join('r', { onJoin: throwing('join'), onMessage: throwing('message') }).send(1)
+  const socket = await accept()
+  socket.confirm('join')
+  socket.confirm('send', { data: 1 })
+  await sent
+  socket.emit(following('p0'), history('p1'))
+  socket.end()
+  const second = await accept()
+  second.expect('join', { position: 'p1' })
+  assert.deepEqual(reported, ['state', 'join', 'message', 'state', 'state'])
+})
+
+test('a callback can join again, or close the connection', async () => {
+  const chat = connect(ADDRESS)
+  chat.join('r', { onEnd: () => chat.join('r', { onJoin: () => chat.close() }) })
+  const socket = await accept()
+  socket.confirm('join')
+  socket.emit({ type: 'removed' })
+  socket.confirm('leave')
+  socket.confirm('join')
+  assert.deepEqual([chat.state, socket.isClosed, reported], ['closed', true, []])
+})
