@@ -24,7 +24,7 @@ pub(crate) struct Batch {
     cost: usize,
     /// The frames of a batch that has several, one after another.
     joined: Vec<u8>,
-    /// True if the batch ends with the close frame, so that the stream is shut down after it.
+    /// True if the batch ends with the answer to the client's close frame, so that the stream is shut down after it.
     pub(super) is_last: bool,
 }
 

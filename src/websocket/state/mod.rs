@@ -268,7 +268,11 @@ impl<G: Default> ClientState<G> {
 
     /// Fills `batch` if the result is [`Turn::Write`]. The caller must then call [`ClientState::end_write`].
     pub(super) fn begin_write(&mut self, batch: &mut Batch, has_rested: bool, now: Time) -> Turn {
-        self.output.begin_write(batch, has_rested, now)
+        let turn = self.output.begin_write(batch, has_rested, now);
+        // nginx drops both of its sockets when ours is shut down. That resets a client that is still sending, which
+        // then loses the close frame.
+        batch.is_last &= self.has_peer_closed;
+        turn
     }
 
     pub(super) fn end_write(
