@@ -1,53 +1,9 @@
 // Follows `examples/sse.rs` through nginx with its default buffering: node nginx.mjs PATH_OF_SERVER_BINARY
 import assert from 'node:assert/strict'
-import { spawn } from 'node:child_process'
-import { once } from 'node:events'
-import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
-import net from 'node:net'
-import { tmpdir } from 'node:os'
-import { join } from 'node:path'
 import { launch } from './browser.mjs'
 import { data, openSource, publish } from './event_source.mjs'
-import { kill, range, request, run, startCluster, until } from './support.mjs'
-
-async function freePort() {
-  const listener = net.createServer()
-  await once(listener.listen(0, '127.0.0.1'), 'listening')
-  const { port } = listener.address()
-  await once(listener.close(), 'close')
-  return port
-}
-
-/** Starts one nginx process, whose only settings are its files, its address and its upstream servers. */
-async function startNginx(first, backup) {
-  const folder = mkdtempSync(join(tmpdir(), 'muster-nginx-'))
-  const http = `127.0.0.1:${await freePort()}`
-  const paths = ['client_body', 'proxy', 'fastcgi', 'uwsgi', 'scgi'].map(name => `${name}_temp_path ${name};`)
-  writeFileSync(join(folder, 'nginx.conf'), `
-    daemon off;
-    master_process off;
-    pid nginx.pid;
-    events {}
-    http {
-      access_log off;
-      ${paths.join(' ')}
-      upstream nodes { server ${first.http}; server ${backup.http} backup; }
-      server { listen ${http}; location / { proxy_pass http://nodes; } }
-    }`)
-  const child = spawn('nginx', ['-p', folder, '-c', 'nginx.conf', '-e', 'stderr'], { stdio: ['ignore', 'ignore', 'pipe'] })
-  let log = ''
-  child.stderr.on('data', text => (log += text))
-  process.on('exit', code => {
-    child.kill('SIGKILL')
-    if (code) console.error(`-- the log of nginx\n${log}`)
-    rmSync(folder, { recursive: true, force: true })
-  })
-  await until('the start of nginx', () => {
-    assert.equal(child.exitCode, null, 'nginx has exited')
-    return request(`http://${http}/started`).catch(() => false)
-  })
-  return { http }
-}
+import { startNginx } from './nginx_process.mjs'
+import { kill, range, run, startCluster } from './support.mjs'
 
 run('nginx', async () => {
   const [browser, [a, b, c]] = await Promise.all([launch(), startCluster()])

@@ -28,21 +28,21 @@ process.on('exit', code => {
 for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP']) process.on(signal, () => process.exit(1))
 
 /** Runs a driver, which returns its counts, and ends the process. */
-export async function run(name, driver) {
+export async function run(name, driver, watchdog = 4 * WATCHDOG) {
   const fail = error => {
     console.error(`${name}: FAILED:`, error)
     process.exit(1)
   }
   process.on('uncaughtException', fail)
-  setTimeout(() => fail('the watchdog has expired'), 4 * WATCHDOG)
+  setTimeout(() => fail('the watchdog has expired'), watchdog)
   const counts = Object.entries(await driver().catch(fail))
   console.log(`${name}: passed: ${counts.map(([what, count]) => `${count} ${what}`).join(', ')}`)
   process.exit(0)
 }
 
 /** Polls `condition` until it returns a truthy value, and returns that. */
-export async function until(what, condition) {
-  for (const deadline = Date.now() + WATCHDOG; Date.now() < deadline; await sleep(10)) {
+export async function until(what, condition, watchdog = WATCHDOG) {
+  for (const deadline = Date.now() + watchdog; Date.now() < deadline; await sleep(10)) {
     const value = await condition()
     if (value) return value
   }
@@ -51,16 +51,30 @@ export async function until(what, condition) {
 
 export const range = count => Array.from({ length: count }, (_, index) => index)
 
-/** Starts the binary named on the command line, on ports that the system chooses. */
-export async function startServer(name, settings) {
+export async function freePort() {
+  const listener = net.createServer()
+  await once(listener.listen(0, '127.0.0.1'), 'listening')
+  const { port } = listener.address()
+  await once(listener.close(), 'close')
+  return port
+}
+
+/** Starts the binary named on the command line. */
+export function spawnServer(name, settings) {
   assert(process.argv[2], 'pass the path of the server binary')
   const env = { NODE: name, HTTP: '127.0.0.1:0', MESH: '127.0.0.1:0', SECRET_FILE: secretFile, ...settings }
   const child = spawn(process.argv[2], { env, stdio: ['ignore', 'pipe', 'pipe'] })
   const server = { name, child, log: '' }
   servers.push(server)
   for (const output of [child.stdout, child.stderr]) output.on('data', text => (server.log += text))
+  return server
+}
+
+/** Starts a server that prints its addresses, on ports that the system chooses. */
+export async function startServer(name, settings) {
+  const server = spawnServer(name, settings)
   const [, http, mesh] = await until(`the addresses of ${name}`, () => {
-    assert.equal(child.exitCode, null, `${name} has exited`)
+    assert.equal(server.child.exitCode, null, `${name} has exited`)
     return server.log.match(/HTTP=(\S+) MESH=(\S+)\n/)
   })
   return Object.assign(server, { http, mesh })
