@@ -1,5 +1,5 @@
 // The rules of the browser module, with a fake WebSocket and mock timers: node --test muster.test.mjs
-// It needs Node.js 20.11 and no package.
+// It needs Node.js 20 and no package.
 import assert from 'node:assert/strict'
 import { readFileSync } from 'node:fs'
 import { afterEach, beforeEach, mock, test } from 'node:test'
@@ -277,6 +277,7 @@ test('no message overtakes one that is retried, and other rooms do not wait', as
   const outcomes = [room.send(1), room.send(2)].map(outcome)
   const key = socket.expect('send', { data: 1 })
   socket.refuse(key, true)
+  socket.emit(history('p1'))
   outcomes.push(outcome(chat.send('other', 3)))
   socket.confirm('send', { room: 'other', data: 3 })
   await pass(500)
@@ -441,6 +442,15 @@ test('lost before the confirmation of a rejoin starts again too', async () => {
   second.emit(history('q2'), following('q0'), history('q1'))
   second.confirm('join')
   assert.deepEqual(log, [['Reset', 'lost'], ['Message', 'q1'], ['Join'], ['Gap', 0]])
+})
+
+test('a failed join after lost tells of a gap, because the handler may have left the room', async () => {
+  const { socket, log } = await joined()
+  socket.emit({ type: 'reset', cause: 'lost', position: 'q0' })
+  socket.refuse(socket.expect('join'), true)
+  await pass(500)
+  socket.confirm('join')
+  assert.deepEqual(log, [['Reset', 'lost'], ['Join'], ['Gap', 0]])
 })
 
 test('presence follows changes, and a snapshot replaces it', async () => {

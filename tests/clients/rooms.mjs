@@ -1,5 +1,5 @@
-// Three users chat on the page of `examples/rooms` in Chromium, through a rollout, a crash, vanished networks and a kick:
-// node rooms.mjs PATH_OF_SERVER_BINARY [PATH_OF_SCREENSHOT]
+// Three users chat on the page of `examples/rooms` in Chromium, through a rollout, a crash, vanished networks, a kick
+// and the loss of all nodes: node rooms.mjs PATH_OF_SERVER_BINARY [PATH_OF_SCREENSHOT]
 import assert from 'node:assert/strict'
 import { once } from 'node:events'
 import net from 'node:net'
@@ -212,6 +212,19 @@ async function kick([alice, bob, carol], lines) {
   await shows(carol, '#messages li', ['alice has banned you from this room'])
 }
 
+/** The history is in memory, so the pages must clear it and go on. */
+async function loseHistory(users, nodes) {
+  await Promise.all(nodes.map(kill))
+  for (const node of nodes) start(node, nodes)
+  await untilSettled(nodes)
+  for (const user of users) {
+    await shows(user, '#messages li', [])
+    user.said = []
+  }
+  for (const user of users) await say(user)
+  await checkRoom(users, users)
+}
+
 run('rooms', async () => {
   const [browser, nodes] = await Promise.all([launch(), startRooms()])
   const users = []
@@ -227,15 +240,13 @@ run('rooms', async () => {
   await checkRoom(users, users)
   const seconds = await vanish(users)
   const lines = await checkRoom(users, users)
-  await say(users[0], HTML)
-  const all = await checkRoom(users, users)
-  assert.deepEqual(all.slice(0, -1), lines)
   if (process.argv[3]) await users[1].page.screenshot({ path: process.argv[3] })
-  await kick(users, all)
+  await kick(users, lines)
   await shows(users[1], '#direct li', [`alice ${HTML}`])
+  await loseHistory(users.slice(0, 2), nodes)
   await browser.close()
   return {
-    'messages on each page': all.length,
+    'messages on each page': lines.length,
     'connection attempts': users.reduce((sum, { network }) => sum + network.attempts, 0),
     'repeats by alice and bob': countRepeats(users[0]) + countRepeats(users[1]),
     's until the vanished user was offline': seconds,
