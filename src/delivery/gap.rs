@@ -7,7 +7,7 @@ use crate::types::{Group, NodeId};
 ///
 /// A *known* gap counts messages in [`Gap::missed`]. A *possible* gap may have lost none.
 /// A group's gaps with no message between them merge into one while they are unread. See
-/// the [rooms guide](crate::guide::rooms#2-receive-messages) for how to resynchronize.
+/// the [guide](crate::guide::inbox#gaps) for how to resynchronize.
 ///
 /// # Known and possible gaps
 ///

@@ -1,6 +1,7 @@
 //! The manual, one topic per page.
 //!
-//! * [`rooms`]: a WebSocket server, from one node to three. Start here.
+//! * [`rooms`]: a WebSocket chat on three processes. Start here.
+//! * [`inbox`]: receiving broadcasts if you serve the sockets yourself.
 //! * [`publishing`]: publishing from other processes over HTTP.
 #![cfg_attr(feature = "presence", doc = "* [`presence`]: the users who are online.")]
 #![cfg_attr(feature = "history", doc = "* [`history`]: ordered messages that clients can resume.")]
@@ -82,9 +83,26 @@ pub mod failures {
 pub mod history {
     //! [`HistoryConfig`]: crate::history::HistoryConfig
     //! [history-module]: crate::history
+    //! [rooms]: crate::guide::rooms#4-enter-a-room
     //! [split]: crate::guide::failures#a-split-and-its-heal
     //!
     #![doc = include_str!("history.md")]
+}
+
+pub mod inbox {
+    //! [`Gap`]: crate::Gap
+    //! [`Inbox`]: crate::Inbox
+    //! [`Muster`]: crate::Muster
+    //! [`Receipt`]: crate::Receipt
+    //! [guarantees]: crate::guide::rooms#guarantees-and-limits
+    #![cfg_attr(feature = "history", doc = "[history]: crate::guide::history")]
+    //! [history]: crate#cargo-features
+    #![cfg_attr(feature = "presence", doc = "[presence]: crate::guide::presence")]
+    //! [presence]: crate#cargo-features
+    //! [removal]: crate::guide::rooms#removing-a-user
+    //! [rooms]: crate::guide::rooms
+    //!
+    #![doc = include_str!("inbox.md")]
 }
 
 pub mod internals {
@@ -164,7 +182,8 @@ pub mod presence {
     //! [`Watcher`]: crate::presence::Watcher
     //! [failures]: crate::guide::failures
     //! [presence-module]: crate::presence#group-events
-    //! [receive-messages]: crate::guide::rooms#2-receive-messages
+    //! [receive-messages]: crate::guide::inbox#receiving
+    //! [rooms]: crate::guide::rooms
     //!
     #![doc = include_str!("presence.md")]
 }
@@ -179,20 +198,28 @@ pub mod publishing {
 
 pub mod rooms {
     //! [`Config`]: crate::Config
-    //! [`Gap`]: crate::Gap
-    //! [`Inbox`]: crate::Inbox
     //! [`Muster`]: crate::Muster
     //! [`Publisher`]: crate::Publisher
-    //! [`Receipt`]: crate::Receipt
+    #![cfg_attr(feature = "websocket", doc = "[`SocketOptions`]: crate::websocket::SocketOptions")]
+    //! [`SocketOptions`]: crate#cargo-features
+    #![cfg_attr(feature = "websocket", doc = "[`Sockets`]: crate::websocket::Sockets")]
+    //! [`Sockets`]: crate#cargo-features
     //! [actors]: crate::guide::actors
+    //! [cache]: crate::guide::cache
     //! [failures]: crate::guide::failures
+    #![cfg_attr(feature = "websocket", doc = "[format]: crate::websocket::json")]
+    //! [format]: crate#cargo-features
+    //! [gaps]: crate::guide::inbox#gaps
     //! [history]: crate::guide::history
+    //! [inbox]: crate::guide::inbox
     //! [operations]: crate::guide::operations
     //! [presence]: crate::guide::presence
     //! [publishing]: crate::guide::publishing
     //! [requests-module]: crate::requests
     #![cfg_attr(feature = "tcp-no-provider", doc = "[security]: crate::guide::security")]
     //! [security]: crate#cargo-features
+    #![cfg_attr(feature = "websocket", doc = "[websocket-module]: crate::websocket")]
+    //! [websocket-module]: crate#cargo-features
     //!
     #![doc = include_str!("rooms.md")]
 }

@@ -12,7 +12,10 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let muster = Muster::builder("chat").transport(Network::new().node("a")).start().await?;
 //! let history = muster.history("rooms").await?;
-//! let seen = history.publish("lobby", "first").await?;
+//! let mut lobby = history.subscribe("lobby", Start::Now).await?;
+//! history.publish("lobby", "first").await?;
+//! let seen = lobby.recv().await.ok_or("closed")?.position();
+//! drop(lobby); // The client disconnects, and misses the next message.
 //! history.publish("lobby", "second").await?;
 //!
 //! let mut lobby = history.subscribe("lobby", Start::After(seen)).await?;
@@ -306,6 +309,9 @@ impl History {
     /// subscribers. Concurrent calls on one node are appended in the order of their first poll, and
     /// [`Muster::drain`] waits for them.
     ///
+    /// Do not let a subscriber resume from the returned position: it would skip the earlier messages that it has yet
+    /// to receive.
+    ///
     /// If this node's side of a network split loses, the message gets another position after the heal; see
     /// [`HistoryMessage::former_position`].
     ///
@@ -329,7 +335,7 @@ impl History {
 
     /// Publishes like [`History::publish`], unless a message with this idempotency key was appended to
     /// `group` within [`HistoryConfig::idempotency_window`]. Then it returns the position of that message,
-    /// whatever its payload.
+    /// whatever its payload. All callers share a group's keys, so a key must be unique among all senders.
     ///
     /// A retry can append again if the key, or the record of the node's last append, was evicted.
     ///

@@ -182,6 +182,9 @@ async fn every_metric_is_documented_and_no_label_grows_with_groups() {
 
     assert_eq!(sum(&text, "muster_service_actors", &[r#"service="quiet""#]), 100);
 
+    assert!(!text.contains("muster_websocket"));
+    let _sockets = muster_router::websocket::Sockets::new(&a, Default::default()).unwrap();
+    let text = a.prometheus_text();
     let exported = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let rows =
         include_str!("../../src/guide/operations.md").lines().filter(|line| line.starts_with("| `muster_"));

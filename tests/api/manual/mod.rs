@@ -1,5 +1,6 @@
-//! The manual: its links, the server of the rooms guide, and the defaults in the table of timeouts.
+//! The manual: its links, the servers of the rooms and inbox guides, and the defaults in the table of timeouts.
 
+mod inbox;
 mod links;
 mod rooms;
 mod timeouts;

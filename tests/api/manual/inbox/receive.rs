@@ -13,6 +13,7 @@ async fn chat(socket: WebSocket, muster: &Muster, room: &str) -> Result<(), Erro
 
 async fn send_to_client(mut inbox: Inbox, mut sink: SplitSink<WebSocket, Message>) -> Result<(), Error> {
     let mut reload_at = None;
+    let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
     loop {
         let text = tokio::select! {
             received = inbox.recv() => match received {
@@ -27,6 +28,10 @@ async fn send_to_client(mut inbox: Inbox, mut sink: SplitSink<WebSocket, Message
             () = sleep_until(reload_at.unwrap_or_else(Instant::now)), if reload_at.is_some() => {
                 reload_at = None;
                 "reload".to_owned()
+            }
+            _ = pings.tick() => {
+                sink.send(Message::Ping(Default::default())).await?;
+                continue;
             }
         };
         sink.send(Message::text(text)).await?;

@@ -9,9 +9,11 @@ use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt, StreamExt};
 use muster_router::{BroadcastOptions, GapCause, Inbox, MemberId, Muster, Received};
 use tokio::net::TcpListener;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, interval_at, sleep_until, timeout};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
+
+const PING_INTERVAL: Duration = Duration::from_secs(15);
 
 async fn serve(listener: TcpListener, muster: Muster) -> Result<(), Error> {
     muster.until_ready(Duration::from_secs(60)).await?;

@@ -1,4 +1,4 @@
-//! Compiles and runs the server of the rooms guide. The files in `rooms/` are its code blocks.
+//! Compiles and runs the server of the inbox guide. The other files in this folder are its code blocks.
 
 use futures_util::future::join_all;
 use futures_util::{SinkExt, StreamExt};
@@ -9,9 +9,8 @@ use tokio::time::{Instant, timeout};
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::{WebSocketStream, client_async};
 
-use crate::support::WATCHDOG;
+use crate::support::{WATCHDOG, eventually};
 
-/// The program after step 3.
 #[allow(dead_code, reason = "`main` is only compiled")]
 mod one_node {
     include!("server.rs");
@@ -24,20 +23,9 @@ mod one_node {
     }
 }
 
-/// The finished program.
-#[cfg(all(unix, feature = "tcp"))]
-#[allow(dead_code, reason = "it is only compiled")]
-mod three_processes {
-    include!("server.rs");
-    include!("receive.rs");
-    include!("send.rs");
-    include!("tcp_node.rs");
-    include!("graceful_stop.rs");
-}
-
 #[test]
 fn the_guide_shows_this_code() {
-    let guide = include_str!("../../../../src/guide/rooms.md").replace("\r\n", "\n");
+    let guide = include_str!("../../../../src/guide/inbox.md").replace("\r\n", "\n");
     let blocks = guide.split("```rust,ignore\n").skip(1);
     let shown: Vec<&str> = blocks.map(|rest| rest.split_once("```").unwrap().0).collect();
     let compiled = [
@@ -45,8 +33,6 @@ fn the_guide_shows_this_code() {
         include_str!("one_node.rs"),
         include_str!("receive.rs"),
         include_str!("send.rs"),
-        include_str!("tcp_node.rs"),
-        include_str!("graceful_stop.rs"),
     ];
     assert_eq!(shown, compiled.map(|code| code.replace("\r\n", "\n")));
 }
@@ -118,6 +104,16 @@ async fn the_reloads_after_a_crash_are_spread() {
     let mut times = join_all(told).await;
     times.sort();
     assert!((times[29] - times[0]).as_millis() > 1000, "{times:?}");
+}
+
+#[tokio::test]
+async fn a_client_that_answers_no_ping_leaves_within_a_minute() {
+    let [node] = crate::support::cluster(&Network::new(), ["a"]).await;
+    let mut vanished = Client::of(&node).await;
+    tokio::time::pause();
+    eventually("the client has left", || node.local_member_count("lobby") == 0).await;
+    tokio::time::resume();
+    assert!(vanished.0.next().await.unwrap().unwrap().is_ping());
 }
 
 // Catches: Nagle's algorithm, which holds the second frame back for 40 ms in every turn.
