@@ -178,7 +178,8 @@ pub struct Config {
     #[serde(deserialize_with = "input::number")]
     pub min_nodes: usize,
     /// This node's failure domain, such as an availability zone or a host name. Range: 1 to 255 bytes, without
-    /// surrounding whitespace or invisible characters. Default: none, which makes the node a zone of its own.
+    /// surrounding whitespace, control characters, U+200B, U+2060 or U+FEFF. Default: none, which makes the node a zone
+    /// of its own.
     ///
     /// Caches and histories keep a partition's primary where the ring puts it. Its other replicas go to the next nodes
     /// on the ring in the zones that have the fewest so far. A `Sync` write also waits for a replica outside the
@@ -186,6 +187,10 @@ pub struct Config {
     ///
     /// Use at least three zones, so that a majority survives the loss of one. Keep them about equal in size: the nodes
     /// of a small zone hold more data, and the log warns above 1.5 times the mean.
+    ///
+    /// The log also [warns](crate::guide::operations#zones), and names the nodes, if some nodes lack a label, if two
+    /// labels differ only in case or in invisible characters, if a label looks like an unexpanded variable, or if one of
+    /// several zones has half of the nodes or more.
     ///
     /// A rolling restart can add or change labels. A cache ignores them while a node of release 0.1.3 or earlier has it
     /// open.

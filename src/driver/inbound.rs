@@ -125,6 +125,7 @@ impl Driver {
             self.publish_change();
         }
         self.majority.handle_timeout(self);
+        self.zone_watch.handle_timeout(self);
         self.deliveries.expire_bursts(self);
         // A transport does not report that a full queue has space again.
         self.broadcasts.retry();

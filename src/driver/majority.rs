@@ -70,9 +70,13 @@ impl SideChange {
 
     fn log(&self, scope: &str, node: &NodeId) {
         match self {
-            // The transport has logged a warning that names the seeds.
+            // The transport warns of the silent seeds, and names them.
             Self::Lost { reason: Reason::StartedAlone, .. } => {}
-            Self::Lost { reason, .. } => tracing::warn!(scope, %node, %reason, "possible network split"),
+            // The reason's text suggests `accept_loss`, which is harmful in a short outage. The reminders have it.
+            Self::Lost { absent, .. } => {
+                let absent: Vec<&str> = absent.iter().map(|peer| peer.node.as_str()).collect();
+                tracing::warn!(scope, %node, ?absent, "possible network split: this node has lost the majority");
+            }
             Self::Regained { is_provisional: true } => tracing::warn!(
                 scope,
                 %node,
@@ -334,7 +338,9 @@ impl Majority {
             });
         }
         if change.is_some() {
-            *self.remind_at.lock() = driver.now().saturating_add(REMINDER_INTERVAL);
+            // After `tombstone_ttl`, a majority would presume the absent nodes dead.
+            let delay = driver.config.tombstone_ttl.min(REMINDER_INTERVAL);
+            *self.remind_at.lock() = driver.now().saturating_add(delay);
         }
         let mandate = stable.mandate();
         let has_new_mandate = std::mem::replace(&mut *self.reported_mandate.lock(), mandate) != mandate;
@@ -351,7 +357,7 @@ impl Majority {
         self.remind(driver);
     }
 
-    /// Repeats a minority's warning, because it may wait for an operator.
+    /// Repeats a minority's warning with the advice to call `accept_loss`, because it may wait for an operator.
     fn remind(&self, driver: &Driver) {
         if !self.lost.load(Ordering::Acquire) || driver.now() < *self.remind_at.lock() {
             return;

@@ -67,6 +67,7 @@ mod transfers;
 mod undecodable;
 mod waiting;
 mod waits;
+mod zones;
 
 use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
@@ -101,6 +102,7 @@ use stats::Stats;
 use tasks::Tasks;
 use undecodable::DecodeErrors;
 use waiting::Waiting;
+use zones::ZoneWatch;
 
 /// A snapshot of a scope's status and view, as published by [`Muster::changes`](crate::Muster::changes).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -180,6 +182,7 @@ pub(crate) struct Driver {
     // The state that the application observes.
     pub(crate) readiness: ReadinessGate,
     pub(crate) majority: Majority,
+    zone_watch: ZoneWatch,
     pub(crate) stats: Arc<Stats>,
     pub(crate) events: EventHub,
     pub(crate) state: watch::Sender<ScopeState>,
@@ -208,8 +211,9 @@ impl Driver {
         let port = Arc::new(Port::default());
         let terms = Terms { scope: scope.clone(), vnodes: config.vnodes, protocol: u16::from(wire::MAJOR) };
         let receiver: Arc<dyn crate::transport::Receiver> = port.clone();
-        let inbound =
-            Inbound::new(Arc::downgrade(&receiver), terms).with_singleton_timeout(config.singleton_timeout);
+        let inbound = Inbound::new(Arc::downgrade(&receiver), terms)
+            .with_singleton_timeout(config.singleton_timeout)
+            .with_min_nodes(config.min_nodes);
         let link_sampler = inbound.link_sampler();
         let mut unfinished = Unfinished { transport: Some(transport.clone()), runtime: runtime.clone() };
         let began = Instant::now();
@@ -249,6 +253,7 @@ impl Driver {
             registry: Registry::new(seed),
             joins: Waiting::new(),
             readiness: ReadinessGate::new(&config),
+            zone_watch: ZoneWatch::default(),
             events: EventHub::default(),
             pulse: Notify::new(),
             tasks: Tasks::new(runtime.clone()),

@@ -409,6 +409,7 @@ pub struct Inbound {
     receiver: Weak<dyn Receiver>,
     terms: Arc<Terms>,
     singleton_timeout: Duration,
+    min_nodes: usize,
     link_sampler: LinkSampler,
 }
 
@@ -419,6 +420,7 @@ impl Inbound {
             receiver,
             terms: Arc::new(terms),
             singleton_timeout: Duration::ZERO,
+            min_nodes: 1,
             link_sampler: LinkSampler::default(),
         }
     }
@@ -430,6 +432,11 @@ impl Inbound {
     /// Sets how long the transport should retry unreachable seeds before the node starts alone.
     pub(crate) fn with_singleton_timeout(self, singleton_timeout: Duration) -> Self {
         Self { singleton_timeout, ..self }
+    }
+
+    /// Sets the scope's `min_nodes`, which decides whether silent seeds need a warning.
+    pub(crate) fn with_min_nodes(self, min_nodes: usize) -> Self {
+        Self { min_nodes, ..self }
     }
 
     /// Returns how long the transport should retry unreachable seeds before it reports that discovery is

@@ -32,6 +32,7 @@ mod tcp_security;
 #[cfg(feature = "cache")]
 mod uneven_zones;
 mod warnings;
+mod zone_warnings;
 
 use std::time::Duration;
 

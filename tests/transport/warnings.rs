@@ -30,27 +30,84 @@ async fn the_survivors_of_four_crashes_in_seven_keep_naming_accept_loss() {
     assert_eq!(warnings(), 3);
 }
 
+#[tokio::test(start_paused = true)]
+async fn only_a_lasting_outage_suggests_accept_loss() {
+    let log = logs();
+    let network = Network::new();
+    network.rule("*", "*", Fault::Delay(Duration::from_millis(1)..Duration::from_millis(2)));
+    let nodes = cluster(&network, ["a", "b", "c"]).await;
+    for (outage, suggestions) in [(4, 0), (20, 0), (4, 0), (35, 1)] {
+        sleep(Duration::from_secs(1)).await;
+        network.cut("a", "c");
+        network.cut("b", "c");
+        sleep(Duration::from_secs(outage)).await;
+        network.heal_all();
+        settle(&nodes).await;
+        assert_eq!(log.lines(&["accept_loss"]).len(), suggestions, "{outage} s: {:#?}", log.lines(&[]));
+    }
+    assert_eq!(log.lines(&["possible network split", "node=c", r#"["a", "b"]"#]).len(), 4);
+}
+
 #[cfg(feature = "tcp")]
-#[tokio::test]
-async fn nodes_that_reach_only_each_other_warn_of_their_silent_seeds() {
+#[tokio::test(start_paused = true)]
+async fn only_a_lasting_failure_of_a_name_lookup_is_a_warning() {
     use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
 
     use muster_router::Muster;
 
     let log = logs();
-    let start = async |name, seeds: &[&String]| {
-        let transport = Arc::new(tolerant_tcp(name).seeds(seeds.iter().copied().cloned()).build().unwrap());
-        let node = Muster::builder("rooms").transport(transport.clone()).min_nodes(2).start().await.unwrap();
-        (node, transport.local_addr().unwrap().to_string())
+    let fails = Arc::new(AtomicBool::new(false));
+    let own = refusing_address();
+    let resolver = {
+        let fails = fails.clone();
+        let own = own.parse().unwrap();
+        move |_| {
+            let answer = match fails.load(Ordering::Relaxed) {
+                true => Err(std::io::Error::other("no such host")),
+                false => Ok(vec![own]),
+            };
+            std::future::ready(answer)
+        }
     };
-    let silent = refusing_address();
-    let (d, at_d) = start("d", &[&silent]).await;
-    let (e, at_e) = start("e", &[&silent, &at_d]).await;
-    let (f, _) = start("f", &[&at_d, &at_e]).await;
-    settle(&[d, e, f]).await;
-    for node in ["me=d", "me=e"] {
-        assert_eq!(log.lines(&["WARN", node, "min_nodes", &silent]).len(), 1, "{:?}", log.lines(&[]));
+    // The name leads to the advertised address, so the node dials nothing.
+    let transport = tolerant_tcp("a").advertise(own).resolver(resolver);
+    let transport = transport.dns("chat.test:7001", Duration::from_secs(1)).build().unwrap();
+    let _node = Muster::builder("rooms").transport(transport).start().await.unwrap();
+    for (outage, warnings) in [(40, 0), (40, 0), (200, 1)] {
+        fails.store(true, Ordering::Relaxed);
+        sleep(Duration::from_secs(outage)).await;
+        fails.store(false, Ordering::Relaxed);
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(log.lines(&[]).len(), warnings, "{outage} s: {:#?}", log.lines(&[]));
     }
-    assert_eq!(log.lines(&["min_nodes", &at_d]), [""; 0]);
-    assert_eq!(log.lines(&["min_nodes", "me=f"]), [""; 0]);
+    assert_eq!(log.lines(&["chat.test:7001", "no such host"]).len(), 1);
+}
+
+// Catches: counting both addresses of a name such as `localhost`, which makes three nodes look like five
+#[cfg(feature = "tcp")]
+#[tokio::test]
+async fn a_seed_with_an_ipv4_and_an_ipv6_address_counts_once() {
+    use std::net::{Ipv6Addr, SocketAddr};
+
+    use muster_router::Muster;
+
+    let log = logs();
+    // Each socket is bound and does not listen. A machine without IPv6 cannot dial the second address either.
+    let sockets = [(); 2].map(|()| {
+        let socket = tokio::net::TcpSocket::new_v6().ok()?;
+        socket.bind((Ipv6Addr::LOCALHOST, 0).into()).ok()?;
+        Some(socket)
+    });
+    let answers = sockets.each_ref().map(|socket| {
+        let port = socket.as_ref().map_or(1, |socket| socket.local_addr().unwrap().port());
+        vec![refusing_address().parse().unwrap(), SocketAddr::from((Ipv6Addr::LOCALHOST, port))]
+    });
+    let resolver =
+        move |name: String| std::future::ready(Ok(answers[usize::from(name == "b.test:1")].clone()));
+    let transport = tolerant_tcp("a").seeds(["b.test:1", "c.test:1"]).resolver(resolver).build().unwrap();
+    let builder = Muster::builder("rooms").transport(transport).min_nodes(2);
+    let node = builder.singleton_timeout(Duration::from_millis(50)).start().await.unwrap();
+    eventually("discovery ends", || !node.health().majority.ok).await;
+    assert_eq!(log.lines(&[]), [""; 0]);
 }

@@ -23,6 +23,7 @@
 mod effects;
 mod handle;
 mod sampler;
+mod silent_seeds;
 mod slot;
 mod startup;
 mod task;

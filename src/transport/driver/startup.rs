@@ -56,8 +56,9 @@ impl Startup {
         !self.linked && self.refusals.is_empty()
     }
 
-    pub(super) fn has_linked(&self) -> bool {
-        self.linked
+    /// Returns `true` if peers have refused this node, and none has linked with it.
+    pub(super) fn is_refused(&self) -> bool {
+        !self.refusals.is_empty()
     }
 
     pub(super) fn handle_linked(&mut self) {

@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::handle::LINGER;
+use super::silent_seeds::{Reach, SilentSeeds, Warning};
 use super::startup::{RefusalLog, Startup};
 use super::{Event, LinkDriver, Phase, Stop, TaskGuard};
 use crate::transport::Problem;
@@ -108,13 +109,15 @@ where
     driver.inbound.discovery_started();
     let startup = Startup::new(driver.now(), driver.inbound.singleton_timeout());
     let refusal_log = RefusalLog::default();
-    Task { shared, io, startup, refusal_log, timers_wait: None, alive }.run()
+    let silent_seeds = SilentSeeds::new(driver.inbound.min_nodes);
+    Task { shared, io, startup, silent_seeds, refusal_log, timers_wait: None, alive }.run()
 }
 
 struct Task<I> {
     shared: Arc<dyn AsRef<LinkDriver> + Send + Sync>,
     io: I,
     startup: Startup,
+    silent_seeds: SilentSeeds,
     refusal_log: RefusalLog,
     /// After a pause of the process, the time before which no link timer fires.
     timers_wait: Option<Time>,
@@ -173,6 +176,7 @@ impl<I: Io> Task<I> {
         if !driver.is_stopping() {
             self.io.discover(driver.now());
             self.settle(driver);
+            self.check_seeds(driver);
             self.io.write();
         }
         more
@@ -201,7 +205,7 @@ impl<I: Io> Task<I> {
 
     /// Waits for a wake-up, the network or a timeout, unless there is work. Returns whether it had to wait.
     async fn sleep(&mut self, driver: &LinkDriver, more: bool) -> bool {
-        let others = [self.io.poll_timeout(), self.startup.poll_timeout()];
+        let others = [self.io.poll_timeout(), self.startup.poll_timeout(), self.silent_seeds.poll_timeout()];
         let (busy, alarm) = {
             let mut state = driver.state.write();
             let links = state.links.poll_timeout().map(|due| due.max(self.timers_wait.unwrap_or_default()));
@@ -326,15 +330,12 @@ impl<I: Io> Task<I> {
             let unreachable = if self.startup.is_unanswered() { self.io.unreachable() } else { Vec::new() };
             settles =
                 if tried { expired || unreachable.is_empty() } else { expired && !driver.is_starting() };
+            if settles {
+                let warning = self.silent_seeds.handle_settled(self.reach(driver), now);
+                log_seeds(driver, warning);
+            }
             if settles && !unreachable.is_empty() {
-                let seeds = unreachable.join(", ");
-                tracing::warn!(me = %driver.node, seeds, "no seed answered; starting alone. {MIN_NODES_ADVICE}");
                 driver.inbound.started_alone();
-            } else if settles && self.startup.has_linked() {
-                let seeds = self.io.silent_seeds().join(", ");
-                if !seeds.is_empty() {
-                    tracing::warn!(me = %driver.node, seeds, "some seeds have not answered. {MIN_NODES_ADVICE}");
-                }
             }
         }
         if settles {
@@ -352,5 +353,42 @@ impl<I: Io> Task<I> {
             driver.links(Links::settle);
             self.alive.send_replace(Phase::Started(driver.me()));
         }
+    }
+
+    /// Checks the seeds that were silent at the start, if that is due.
+    fn check_seeds(&mut self, driver: &LinkDriver) {
+        if self.silent_seeds.poll_timeout().is_some_and(|due| due <= driver.now()) {
+            let warning = self.silent_seeds.handle_timeout(&self.reach(driver), driver.now());
+            log_seeds(driver, warning);
+        }
+    }
+
+    /// Returns the nodes that this one knows of. It lists no seeds for a node that was refused, which logs the refusal.
+    fn reach(&self, driver: &LinkDriver) -> Reach {
+        let nodes = 1 + driver.links(|links| links.peers().count());
+        let mut silent = self.io.silent_seeds();
+        if self.startup.is_unanswered() && silent.is_empty() {
+            silent = self.io.unreachable();
+        } else if self.startup.is_refused() {
+            silent.clear();
+        }
+        Reach { nodes, silent }
+    }
+}
+
+fn log_seeds(driver: &LinkDriver, warning: Option<Warning>) {
+    let me = &driver.node;
+    match warning {
+        None => {}
+        Some(Warning::Alone(seeds)) => {
+            tracing::warn!(%me, seeds = seeds.join(", "), "no seed answered; starting alone. {MIN_NODES_ADVICE}");
+        }
+        Some(Warning::MinNodesTooLow(seeds)) => {
+            tracing::warn!(%me, seeds = seeds.join(", "), "some seeds have not answered. {MIN_NODES_ADVICE}");
+        }
+        Some(Warning::StillSilent(seeds)) => tracing::warn!(
+            %me, seeds = seeds.join(", "),
+            "some seeds have not answered for a minute; start them, repair the network, or correct the list of seeds"
+        ),
     }
 }

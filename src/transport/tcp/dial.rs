@@ -34,10 +34,16 @@ impl Dialer {
         self.spawn(async move {
             let limit = mesh.settings.limits.connect_timeout;
             let answer = match tokio::time::timeout(limit, mesh.settings.resolver.resolve(&name)).await {
-                Ok(Ok(answer)) => answer,
+                Ok(Ok(answer)) => {
+                    mesh.failing_names.lock().handle_success(&name);
+                    answer
+                }
                 Ok(Err(error)) => {
-                    if mesh.counters.should_log(&name, &error) {
-                        tracing::warn!(me = %mesh.settings.node, name, %error, "name lookup failed");
+                    let me = &mesh.settings.node;
+                    tracing::debug!(%me, name, %error, "name lookup failed");
+                    let is_lasting = mesh.failing_names.lock().handle_failure(&name, mesh.driver.now());
+                    if is_lasting && mesh.counters.should_log(&name, &error) {
+                        tracing::warn!(%me, name, %error, "name lookup failed for a minute");
                     }
                     Vec::new()
                 }
@@ -89,12 +95,14 @@ impl Dialer {
             Ok(stream) => stream,
             Err(error) => {
                 tracing::debug!(me = %mesh.settings.node, %address, %error, "connect failed");
-                if !target.is_probe {
+                // No process listens at the address of a node that has stopped, or has yet to start.
+                let is_closed = error.kind() == io::ErrorKind::ConnectionRefused;
+                if !target.is_probe && !is_closed {
                     mesh.log_custom(&address.to_string(), &error, "dial failed");
                 }
                 mesh.counters.lock().failed_dials += 1;
                 if let Some(node) = &target.node {
-                    mesh.driver.dial_failed(node, error.kind() == io::ErrorKind::ConnectionRefused);
+                    mesh.driver.dial_failed(node, is_closed);
                 }
                 return Outcome::Failed;
             }

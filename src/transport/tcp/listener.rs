@@ -149,16 +149,17 @@ pub(super) async fn listen(mesh: Arc<Mesh>, alive: TaskGuard, ours: Preamble, li
     }
 }
 
-/// Counts a refusal, and logs it once per peer and cause. The peer is identified by its address, because the
-/// name that it claims is unverified.
+/// Counts a failed handshake, and warns of a refusal once per peer and cause. The peer is identified by its address,
+/// because the name that it claims is unverified.
+///
+/// A handshake that merely did not complete needs no warning: a stopping node, a proxy without a backend and a health
+/// check all cause that. If a needed link stays down, the warnings about silent seeds and unreachable nodes name it.
 pub(super) fn refused(mesh: &Mesh, remote: &str, reject: &Reject) {
     mesh.counters.refused(reject.cause());
-    if matches!(reject, Reject::Itself) {
-        return;
+    if !is_refusal(reject) {
+        return tracing::debug!(me = %mesh.settings.node, remote, %reject, "handshake not completed");
     }
-    if is_refusal(reject) {
-        mesh.driver.inbound().link_refused();
-    }
+    mesh.driver.inbound().link_refused();
     if mesh.counters.should_log_from(remote, reject.node(), &reject.cause()) {
         tracing::warn!(me = %mesh.settings.node, remote, %reject, "connection refused");
     }

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use super::builder::Settings;
 use super::connection::Connection;
 use super::discovery::{Address, MemberInfo, Outcome};
+use super::failing_names::FailingNames;
 use super::load::NodeLoad;
 use super::stats::Counters;
 use crate::runtime::sync::Mutex;
@@ -48,6 +49,7 @@ pub(super) struct Mesh {
     pub(super) inputs: Mutex<Vec<Input>>,
     /// The members known to discovery.
     pub(super) members: Mutex<Arc<[MemberInfo]>>,
+    pub(super) failing_names: Mutex<FailingNames>,
     /// The address to which the TCP listener is bound.
     pub(super) local: OnceLock<SocketAddr>,
     /// True until the starting node has finished its initial search for peers.
@@ -70,6 +72,7 @@ impl Mesh {
             connections: Mutex::default(),
             inputs: Mutex::default(),
             members: Mutex::default(),
+            failing_names: Mutex::default(),
             local: OnceLock::new(),
             discovering: AtomicBool::new(true),
         }

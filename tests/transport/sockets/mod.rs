@@ -5,6 +5,7 @@ mod proxied;
 mod relayed;
 #[cfg(unix)]
 mod unix;
+mod warnings;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -81,13 +82,22 @@ impl Net {
     }
 
     async fn start(&self, builder: TcpBuilder) -> (Muster, Arc<TcpTransport>) {
+        self.start_with_min_nodes(builder, 1).await
+    }
+
+    async fn start_with_min_nodes(
+        &self,
+        builder: TcpBuilder,
+        min_nodes: usize,
+    ) -> (Muster, Arc<TcpTransport>) {
         let (listener, mut incoming) = mpsc::channel(64);
         let (incoming, net) = (stream::poll_fn(move |context| incoming.poll_recv(context)), self.clone());
         let transport =
             Arc::new(builder.build_with(incoming, move |address| net.clone().dial(address)).unwrap());
         let node = muster_router::transport::Transport::node(&transport);
         self.listeners.lock().insert(address(node.as_str()), listener);
-        (Muster::builder("rooms").transport(transport.clone()).start().await.unwrap(), transport)
+        let builder = Muster::builder("rooms").transport(transport.clone()).min_nodes(min_nodes);
+        (builder.start().await.unwrap(), transport)
     }
 
     async fn join(&self, node: &str, seed: &str) -> Muster {

@@ -449,10 +449,11 @@ impl TcpBuilder {
     /// | failure | result |
     /// |---|---|
     /// | A dial fails, panics or exceeds `TcpLimits::connect_timeout`. | One warning per address and cause. The address is dialled again, with backoff. |
-    /// | A dial fails with `ErrorKind::ConnectionRefused`. | The same. If the peer's session then ends, it is reported as dead, so use this kind only if no process listens. |
+    /// | A dial fails with `ErrorKind::ConnectionRefused`. | No warning, because every start and rollout causes this. The address is dialled again. If the peer's session then ends, it is reported as dead, so use this kind only if no process listens. |
     /// | The incoming stream yields an error. | One warning per cause. The stream is polled again after 50 ms. |
     /// | The incoming stream ends or panics. | A warning. The node keeps its connections and still dials. |
-    /// | A peer sends garbage, stays silent or has another secret. | That connection is closed, counted in `TcpStats::refused` and logged once. |
+    /// | A peer sends garbage or has another secret. | That connection is closed, counted in `TcpStats::refused` and logged once. |
+    /// | A peer stays silent or disconnects during the handshake. | The same, without a warning. |
     /// | A read or write fails. | One warning per peer and cause. The peer is dialled again, and unacknowledged frames are resent. |
     ///
     /// # Errors

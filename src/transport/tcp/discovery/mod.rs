@@ -315,11 +315,13 @@ impl AddressBook {
     }
 
     /// Returns the seeds' addresses that lead neither to a linked node nor to the local one, and the unresolved names.
+    /// A name with both IP families contributes only the addresses of one, so that each node is counted once.
     pub(crate) fn silent_seeds(&self) -> Vec<String> {
         let mut silent: Vec<String> = self.sources.unresolved().map(str::to_owned).collect();
         for (address, entry) in &self.entries {
             let is_seed = entry.seed || self.sources.contains(address);
-            if is_seed && !self.is_own(address) && !self.leads_to_live_node(entry) {
+            let is_duplicate = self.sources.is_second_family(address, &self.advertise);
+            if is_seed && !is_duplicate && !self.is_own(address) && !self.leads_to_live_node(entry) {
                 silent.push(address.to_string());
             }
         }

@@ -69,6 +69,16 @@ impl Sources {
         self.0.iter().any(|source| source.addresses.contains(address))
     }
 
+    /// Returns whether `address` is of another IP family than `advertise`, and its name also has an address of that
+    /// family. The two then probably lead to the same node, which may listen on only one of them.
+    pub(super) fn is_second_family(&self, address: &Address, advertise: &Address) -> bool {
+        let family = |address: &Address| address.socket().map(|socket| socket.is_ipv4());
+        let is_own_family = |address: &Address| family(address) == family(advertise);
+        let mut names = self.0.iter().filter(|source| source.addresses.contains(address));
+        !is_own_family(address)
+            && names.any(|source| source.own || source.addresses.iter().any(is_own_family))
+    }
+
     /// Returns whether every name has been looked up, successfully or not.
     pub(super) fn all_tried(&self) -> bool {
         self.0.iter().all(|source| source.tried)

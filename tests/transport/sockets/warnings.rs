@@ -1,0 +1,92 @@
+//! The warnings about seeds that do not answer, and about handshakes that do not complete.
+
+use super::*;
+
+const THREE: [&str; 3] = ["a", "b", "c"];
+
+async fn start(net: &Net, node: &str, seeds: &[&str], min_nodes: usize) -> Muster {
+    let seeds = seeds.iter().map(|seed| address(seed));
+    net.start_with_min_nodes(builder(node).seeds(seeds), min_nodes).await.0
+}
+
+async fn wait(seconds: u64) {
+    sleep(Duration::from_secs(seconds)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_staggered_start_and_a_rollout_cause_no_warning() {
+    let (net, logs) = (Net::default(), logs());
+    let mut nodes = Vec::new();
+    for node in THREE {
+        nodes.push(start(&net, node, &THREE, 2).await);
+        wait(15).await;
+    }
+    // "c" is down again one minute after "a" and "b" have missed it at their start.
+    for (index, node) in THREE.into_iter().enumerate().rev() {
+        nodes[index].graceful_shutdown(WATCHDOG).await.unwrap();
+        net.listeners.lock().remove(&address(node));
+        wait(40).await;
+        nodes[index] = start(&net, node, &THREE, 2).await;
+        settle(&nodes).await;
+    }
+    wait(65).await;
+    assert_eq!(logs.lines(&[]), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn min_nodes_is_advised_at_once_if_it_allows_a_second_cluster() {
+    let (net, logs) = (Net::default(), logs());
+    let five = ["a", "b", "c", "d", "e"];
+    let _nodes = tokio::join!(start(&net, "d", &five, 2), start(&net, "e", &five, 2));
+    for seconds in [6, 70] {
+        wait(seconds).await;
+        for node in ["me=d", "me=e"] {
+            let advice = logs.lines(&[node, "min_nodes", &address("a"), &address("c")]);
+            assert_eq!(advice.len(), 1, "{:#?}", logs.lines(&[]));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_seed_that_stays_silent_is_named_after_a_minute() {
+    // The node waits for `min_nodes`, has a majority of the seeds, or has only half of them.
+    for (running, seeds, advice) in [(1, &THREE[..], 0), (2, &THREE, 0), (2, &["a", "b", "c", "d"], 1)] {
+        let (net, logs) = (Net::default(), logs());
+        let earlier = logs.lines(&["me=a"]).len();
+        let warnings = || logs.lines(&["me=a"]).split_off(earlier);
+        let mut nodes = Vec::new();
+        for node in &seeds[..running] {
+            nodes.push(start(&net, node, seeds, 2).await);
+        }
+        wait(55).await;
+        assert_eq!(warnings(), [""; 0]);
+        wait(75).await;
+        let [warning] = &warnings()[..] else { panic!("{:#?}", warnings()) };
+        assert!(warning.contains(&address("c")), "{warning}");
+        assert_eq!(warning.contains(&address("b")), running == 1, "{warning}");
+        assert_eq!(warning.matches("set min_nodes").count(), advice, "{warning}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interrupted_handshake_is_counted_and_only_a_lasting_failure_is_a_warning() {
+    let (net, logs) = (Net::default(), logs());
+    // A proxy without a backend accepts each connection, and closes it.
+    let (proxy, mut accepted) = mpsc::channel(1);
+    net.listeners.lock().insert(address("c"), proxy);
+    tokio::spawn(async move { while accepted.recv().await.is_some() {} });
+    let _a = net.join("a", "a").await;
+    let (_b, transport) = net.start(builder("b").seeds([address("a"), address("c")])).await;
+    wait(1).await;
+    let closed = || transport.stats().refused(RefusalCause::Closed);
+    assert!(closed() > 0);
+
+    // A node stops while it dials.
+    let (sender, receiver) = mpsc::channel(8);
+    net.offer("b", Ok(net.end(mpsc::channel(1).1, sender)));
+    drop(receiver);
+    wait(50).await;
+    assert_eq!(logs.lines(&[]), [""; 0]);
+    wait(20).await;
+    assert_eq!(logs.lines(&["me=b", "not answered", &address("c")]).len(), 1);
+}
