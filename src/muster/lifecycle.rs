@@ -178,7 +178,7 @@ impl Muster {
             Ok(()) => Ok(ShutdownReport::default()),
             Err(left) if !left.stopped && is_finished(&left) => {
                 let caches = left.caches;
-                tracing::warn!(
+                tracing::info!(
                     scope = self.scope(),
                     ?caches,
                     "last node of these caches; their data is discarded"
