@@ -285,6 +285,14 @@ impl Driver {
         self.majority.misses_nodes(self)
     }
 
+    /// True if this node and all others in its view are draining, so that none will stay.
+    #[cfg(feature = "cache")]
+    pub(crate) fn is_cluster_draining(&self) -> bool {
+        let published = self.node.published();
+        let mut others = published.view.iter().filter(|(peer, _)| **peer != published.me);
+        published.draining && others.all(|(_, standing)| standing == crate::view::Standing::Draining)
+    }
+
     /// Returns the nodes that a drain waits for, because they would lose the majority if this node left before they
     /// have agreed on new voters.
     pub(crate) fn awaited_voters(&self) -> Vec<NodeId> {

@@ -111,3 +111,35 @@ async fn a_seed_with_an_ipv4_and_an_ipv6_address_counts_once() {
     eventually("discovery ends", || !node.health().majority.ok).await;
     assert_eq!(log.lines(&[]), [""; 0]);
 }
+
+#[cfg(feature = "cache")]
+#[tokio::test(start_paused = true)]
+async fn lost_cache_data_is_a_warning_only_if_a_node_stays() {
+    use muster_router::cache::CacheConfig;
+
+    let log = logs();
+    let start_three = async || {
+        let network = Network::new();
+        network.rule("*", "*", Fault::Delay(Duration::from_millis(4)..Duration::from_millis(5)));
+        let nodes = cluster(&network, ["a", "b", "c"]).await;
+        let mut caches = Vec::new();
+        for node in &nodes {
+            caches.push(node.cache(CacheConfig::new("users").partitions(16)).await.unwrap());
+        }
+        eventually("the replicas settle", || nodes.iter().all(|node| node.health().safe_to_restart.ok)).await;
+        caches[0].keyvalue("values").unwrap().put(&1, &1).await.unwrap();
+        (network, nodes, caches)
+    };
+    // All nodes drain at once, as when a whole deployment is stopped, and one takes longer.
+    let (_network, [a, b, c], _caches) = start_three().await;
+    let (first, second, _) =
+        tokio::join!(a.graceful_shutdown(WATCHDOG), b.graceful_shutdown(WATCHDOG), c.drain(WATCHDOG));
+    first.and(second).unwrap();
+    sleep(Duration::from_secs(1)).await;
+    c.graceful_shutdown(WATCHDOG).await.unwrap();
+    assert_eq!(log.lines(&[]), [""; 0]);
+
+    let (_network, [a, b, _c], _caches) = start_three().await;
+    tokio::join!(a.shutdown(), b.shutdown());
+    eventually("the loss is logged", || !log.lines(&["after losing owners"]).is_empty()).await;
+}

@@ -13,6 +13,7 @@ use super::stats::Stats;
 use crate::cache::PartitionId;
 use crate::cache::replica::CacheEvent;
 use crate::cache::store::Loser;
+use crate::driver::Driver;
 use crate::runtime::coop;
 use crate::runtime::panics::catch;
 use crate::runtime::sync::Mutex;
@@ -158,14 +159,17 @@ impl CacheHub {
 
     /// Logs and counts an event as its kind requires, and passes it to the readers. A conflict also goes to the
     /// callbacks.
-    pub(super) fn publish(&self, stats: &Stats, event: CacheEvent) {
+    pub(super) fn publish(&self, driver: &Driver, stats: &Stats, event: CacheEvent) {
         if let CacheEvent::Disagrees { error } = &event {
             // Also logged, because an operator must see it and it can occur before any reader has subscribed.
             tracing::error!(%error, "a peer opened this cache with different options");
         }
         if let CacheEvent::DataLoss { partition, missing, records } = &event {
             stats.data_losses.add(1);
-            tracing::warn!(%partition, ?missing, records, "a cache partition continues after losing owners");
+            // If the whole cluster is stopping, the data is discarded anyway.
+            if !driver.is_cluster_draining() {
+                tracing::warn!(%partition, ?missing, records, "a cache partition continues after losing owners");
+            }
         }
         if let CacheEvent::LogMerged { group, reappended, lost } = &event {
             stats.messages_reappended.add(*reappended);

@@ -212,7 +212,7 @@ impl Effects {
             waiter.answer(driver, answer);
         }
         for event in self.events {
-            hosted.events.publish(&hosted.stats, event);
+            hosted.events.publish(driver, &hosted.stats, event);
         }
         if self.changed {
             hosted.health.update_joined(driver, hosted);
