@@ -19,6 +19,8 @@ mod nats_server;
 mod netns;
 #[path = "../../examples/support/process.rs"]
 mod process;
+#[cfg(all(feature = "history", feature = "presence"))]
+mod quiet_logs;
 mod run_permit;
 mod tcp;
 #[cfg(feature = "consensus")]
