@@ -189,8 +189,8 @@ pub struct Config {
     /// of a small zone hold more data, and the log warns above 1.5 times the mean.
     ///
     /// The log also [warns](crate::guide::operations#zones), and names the nodes, if some nodes lack a label, if two
-    /// labels differ only in case or in invisible characters, if a label looks like an unexpanded variable, or if one of
-    /// several zones has half of the nodes or more.
+    /// labels differ only in case or in invisible characters, if a label looks like an unexpanded variable, or if one
+    /// of several zones has half of the nodes or more.
     ///
     /// A rolling restart can add or change labels. A cache ignores them while a node of release 0.1.3 or earlier has it
     /// open.

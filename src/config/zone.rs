@@ -53,8 +53,8 @@ impl Zone {
         words.join(" ").to_lowercase().to_uppercase()
     }
 
-    /// Returns `true` if the label has the syntax of a variable or a placeholder, such as `${ZONE}`, `$(ZONE)`, `$ZONE`,
-    /// `{{ zone }}`, `<zone>` or `%ZONE%`.
+    /// Returns `true` if the label has the syntax of a variable or a placeholder, such as `${ZONE}`, `$(ZONE)`,
+    /// `$ZONE`, `{{ zone }}`, `<zone>` or `%ZONE%`.
     pub(crate) fn looks_unexpanded(&self) -> bool {
         let begins_variable = |c: char| c.is_ascii_alphabetic() || matches!(c, '_' | '{' | '(');
         let has_variable = self.0.split('$').skip(1).any(|rest| rest.starts_with(begins_variable));

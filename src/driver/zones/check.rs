@@ -1,7 +1,8 @@
 //! Decides when the nodes' zone labels need a warning. Sans-IO.
 //!
-//! A start or a rollout passes through states with missing labels or uneven zones. Those two faults therefore count only
-//! in a *steady* cluster, in which no node has come, gone or been draining for a minute. A misspelt label counts at once.
+//! A start or a rollout passes through states with missing labels or uneven zones. Those two faults therefore count
+//! only in a *steady* cluster, in which no node has come, gone or been draining for a minute. A misspelt label counts
+//! at once.
 //!
 //! A fault is reported once. It is reported again if it spreads to another label, or if it returns after a steady
 //! cluster was without it.
