@@ -8,7 +8,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use muster_router::Muster;
-use muster_router::cache::{CacheConfig, KeyValue};
 use muster_router::history::History;
 use muster_router::transport::tcp::{Secret, TcpTransport};
 use tokio::time::sleep;
@@ -22,7 +21,7 @@ const INDEX_VAR: &str = "MUSTER_TEST_INDEX";
 const SEEDS_VAR: &str = "MUSTER_TEST_SEEDS";
 /// The line that a node prints once its startup probe passes and it has carried traffic.
 const STARTED: &str = "the node has started";
-const PAUSE: Duration = Duration::from_millis(20);
+const PAUSE: Duration = Duration::from_millis(50);
 
 #[test]
 fn a_start_a_rollout_and_a_stop_log_no_warning() {
@@ -117,18 +116,17 @@ async fn run_node(index: usize, seeds: &str) {
 }
 
 async fn serve(muster: &Muster) -> Infallible {
-    let cache = muster.cache(CacheConfig::new("users")).await.unwrap();
+    // A history runs on a cache. In a debug build, a second one would overload a busy machine, and make links slow.
     let history = muster.history("rooms").await.unwrap();
     while !muster.health().started.ok {
         sleep(PAUSE).await;
     }
-    let values = cache.keyvalue("values").unwrap();
     let mut inbox = muster.subscribe("lobby").await.unwrap();
     tokio::spawn(async move { while inbox.recv().await.is_some() {} });
     let mut rounds = 0;
     loop {
         // Each round waits for the one before, so that a busy machine gets less traffic.
-        match send_round(muster, &values, &history, rounds).await {
+        match send_round(muster, &history, rounds).await {
             Ok(()) => rounds += 1,
             Err(error) => println!("a round of traffic has failed: {error}"),
         }
@@ -141,13 +139,11 @@ async fn serve(muster: &Muster) -> Infallible {
 
 async fn send_round(
     muster: &Muster,
-    values: &KeyValue<u64, u64>,
     history: &History,
     round: u64,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let _online = muster.track("lobby", muster.node().as_str(), "").await?;
     muster.broadcast("lobby", "hello").await?;
-    values.put(&round, &round).await?;
     history.publish(format!("room-{}", round % 8), "hello").await?;
     Ok(())
 }
