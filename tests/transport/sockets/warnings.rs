@@ -90,3 +90,20 @@ async fn an_interrupted_handshake_is_counted_and_only_a_lasting_failure_is_a_war
     wait(20).await;
     assert_eq!(logs.lines(&["me=b", "not answered", &address("c")]).len(), 1);
 }
+
+// An interrupted link handshake has the same result: one end holds a session, and the other begins a new one.
+#[tokio::test(start_paused = true)]
+async fn a_peer_that_begins_a_new_session_is_not_reported_as_lost() {
+    let (net, logs) = (Net::default(), logs());
+    let a = net.join("a", "a").await;
+    let (b, _) = net.start(builder("b").seed(address("a")).link(crate::support::tolerant_links())).await;
+    let nodes = [a, b];
+    settle(&nodes).await;
+    let listeners = std::mem::take(&mut *net.listeners.lock());
+    net.break_all();
+    eventually("a ends the session", || nodes[0].members().len() == 1).await;
+    *net.listeners.lock() = listeners;
+    settle(&nodes).await;
+    assert_eq!(logs.lines(&["lost a peer", "me=a"]).len(), 1);
+    assert_eq!(logs.lines(&["lost a peer", "me=b"]), [""; 0]);
+}
