@@ -118,10 +118,20 @@
 //! to their timeout. A group retains the messages of up to 10,240 epochs. It opens an epoch with its first publish
 //! after a change of its replicas, so the default `max_messages` is always reached first.
 //!
-//! At `max_memory`, the largest groups on the node lose their oldest messages, on all replicas. Idempotency keys and whole
-//! groups are evicted last, once the remaining messages take less than an eighth as much memory as they do. The
-//! records of removals and clears go with those. The latest ones that the other side of a split may need stay, in up to
-//! a quarter of that memory for each kind. If a side has more of them, the heal can restore the earlier ones' messages.
+//! At `max_memory`, a node evicts in this order, on all replicas:
+//!
+//! 1. **Expired groups**, which have had no publish or removal for `max_age` and for ten minutes, and have no idempotency
+//!    key or record of a removal left. A group that has only been read expires after ten minutes. The ones in most use,
+//!    such as those with subscribers, stay in up to a sixteenth of `max_memory`. Resuming in one of the others gives
+//!    `Lost`, and so does following it.
+//! 2. **The oldest messages of the largest groups**, until each group has only its newest message.
+//! 3. **Those newest messages**, the largest first.
+//! 4. **Idempotency keys and whole groups**, once the remaining messages take less than an eighth as much memory as they
+//!    do. The records of removals and clears go with those. The latest ones that the other side of a split may need
+//!    stay, in up to a quarter of that memory for each kind. If a side has more of them, the heal can restore the earlier
+//!    ones' messages.
+//!
+//! A partition that has a replica on a node of release 0.1.4 or older may still lose a large newest message early.
 //!
 //! Apart from `max_memory`, a node buffers up to 1 MiB of recent messages for each group with local subscribers, and a
 //! subscriber that is behind holds one page of 256 KiB, which it may share. A page also lists the group's epochs, in

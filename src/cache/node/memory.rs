@@ -3,7 +3,7 @@
 //! The driver adds up [`memory_demand`](super::CacheNode::memory_demand) over all shards. While the sum exceeds the
 //! limit, it calls [`evict`](super::CacheNode::evict) on one shard after another. Each partition then gives up the same
 //! fraction of its size, so partitions that receive more data keep more. A history instead surveys all shards, and
-//! trims them to one [level](eviction), so that the largest groups of the whole node shrink first.
+//! trims them to one [level](eviction), so that the same order of eviction holds for the whole node.
 //!
 //! * **Only a primary evicts**, by an ordinary delete, so replicas stay equal. A backup asks its primary.
 //! * **A backup names the size to keep**, not the amount to evict. Its replica lags, so an amount would add to the
@@ -25,7 +25,7 @@ use super::tagged::Message;
 use super::uses::UseReports;
 use crate::cache::config::{PARTITION_BYTES, WriteMode};
 use crate::cache::operation::log::CACHE_PREFIX;
-use crate::cache::operation::log::eviction::{self, Census, Histogram, Level};
+use crate::cache::operation::log::eviction::{self, Census, Histogram, Level, Order, WireLevel};
 use crate::cache::operation::{WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::OwnerState;
@@ -65,8 +65,11 @@ impl Shrink {
     pub(super) const TAG: u8 = 84;
 
     /// Converts the request to the number of bytes that the local replica must evict. Returns `None` if the replica is
-    /// small enough already; the backup then has yet to apply the removals.
-    pub(super) fn to_eviction(&self, shared: &Shared) -> Option<Evict> {
+    /// small enough already, in which case the backup has yet to apply the removals, or if a [`Trim`] came with it.
+    pub(super) fn to_eviction(&self, from: &Peer, shared: &Shared) -> Option<Evict> {
+        if holds_logs(shared) && shared.peers().has(from, Trim::CAPABILITY) == Some(true) {
+            return None;
+        }
         let store = shared.replicas.of(self.partition)?.store();
         let count = store.len().saturating_sub(self.records);
         let mean = store.mean_record_bytes()?;
@@ -78,10 +81,13 @@ impl Shrink {
 }
 
 /// A backup's request to its primary to evict the records of a history that `level` selects.
+///
+/// A primary of release 0.1.4 selects nothing in the current [`Order`], and no capability tells it from a later one. So
+/// a [`Shrink`] follows each request, which a later primary ignores.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Trim {
     partition: PartitionId,
-    level: Level,
+    level: WireLevel,
 }
 
 impl Trim {
@@ -308,7 +314,8 @@ impl Memory {
             Some(Requested { bytes: count * mean, removals: store.removals(), margin: 0, until });
         if primary != shared.settings.me {
             ask_to_shrink(primary, index, count, shared)?;
-        } else if !self.evict_from(index, Level::ALL, bytes, now, shared) {
+        } else if !self.evict_from(index, Level::ALL, Order::of(&shared.settings.config), bytes, now, shared)
+        {
             self.withdraw_request(index);
         }
         self.account(index, now, shared, uses);
@@ -328,10 +335,11 @@ impl Memory {
         for index in 0..shared.replicas.len() {
             self.account(index, now, shared, uses);
         }
+        let order = Order::of(&shared.settings.config);
         for (account, replica) in self.accounts.iter_mut().zip(shared.replicas.iter()) {
             let store = replica.store();
-            account.census.take_if(|census| census.is_outdated(store));
-            histogram.add(account.census.get_or_insert_with(|| Census::of(store).into()));
+            account.census.take_if(|census| census.is_outdated(store, now));
+            histogram.add(account.census.get_or_insert_with(|| Census::of(store, order, now).into()));
         }
     }
 
@@ -371,17 +379,19 @@ impl Memory {
             margin: if is_primary { 0 } else { count / 4 },
             until: now.saturating_add(PRESSURE),
         });
+        let order = Order::of(&shared.settings.config);
         if is_primary {
-            if !self.evict_from(index, level, MAX_EVICTION_BYTES, now, shared) {
+            if !self.evict_from(index, level, order, MAX_EVICTION_BYTES, now, shared) {
                 self.withdraw_request(index);
             }
-        } else if shared.peers().has(&primary, Trim::CAPABILITY) == Some(true) {
-            let partition = shared.replicas.partition_at(index);
-            shared.send(primary, Lane::Control, Message::Trim(Trim { partition, level }));
-        } else {
-            ask_to_shrink(primary, index, count, shared)?;
+            return Some(());
         }
-        Some(())
+        if shared.peers().has(&primary, Trim::CAPABILITY) == Some(true) {
+            let partition = shared.replicas.partition_at(index);
+            let trim = Trim { partition, level: WireLevel::new(level, order) };
+            shared.send(primary.clone(), Lane::Control, Message::Trim(trim));
+        }
+        ask_to_shrink(primary, index, count, shared)
     }
 
     /// Handles a backup's request. If that selects nothing, the backup has yet to apply the removals.
@@ -389,7 +399,14 @@ impl Memory {
         let Some(index) = shared.replicas.index_of(request.partition) else { return };
         if holds_logs(shared) && evicts_for(from, index, shared) {
             self.begin_pressure(now, shared);
-            self.evict_from(index, request.level, MAX_EVICTION_BYTES, now, shared);
+            self.evict_from(
+                index,
+                request.level.level(),
+                request.level.order(),
+                MAX_EVICTION_BYTES,
+                now,
+                shared,
+            );
         }
     }
 
@@ -421,8 +438,9 @@ impl Memory {
             return false;
         }
         self.begin_pressure(now, shared);
+        let order = Order::of(&shared.settings.config);
         let has_evicted =
-            self.evict_from(index, Level::ALL, request.bytes.min(MAX_EVICTION_BYTES), now, shared);
+            self.evict_from(index, Level::ALL, order, request.bytes.min(MAX_EVICTION_BYTES), now, shared);
         if !has_evicted && shared.peers().is_up(from) {
             shared.send(from.clone(), Lane::Control, Message::Evict(Evict { bytes: 0, ..*request }));
         }
@@ -430,11 +448,12 @@ impl Memory {
     }
 
     /// Deletes the least valuable keys of a partition that this node serves. No caller waits for the result.
-    /// Returns `false` if the policy has skipped every key. `level` applies only to a history.
+    /// Returns `false` if the policy has skipped every key. `level` and `order` apply only to a history.
     fn evict_from(
         &mut self,
         index: usize,
         level: Level,
+        order: Order,
         bytes: u64,
         now: Duration,
         shared: &mut Shared,
@@ -447,7 +466,7 @@ impl Memory {
         let deadline = now.saturating_add(PRESSURE);
         let evicted = shared.with_replica(index, now, |replica, context| {
             let keys = if holds_logs {
-                eviction::plan(replica.store_mut()?, level, bytes, context.base.config)
+                eviction::plan(replica.store_mut()?, level, order, bytes, context.base.config, now)
             } else {
                 replica.plan_eviction(bytes)
             };
@@ -565,12 +584,47 @@ mod tests {
         }
     }
 
+    /// Lets the backup of a history ask for a third of its records to go, and returns its messages.
+    fn requests(backup: &mut CacheNode) -> Vec<Message> {
+        let bytes = backup.shared.replicas.get(0).unwrap().store().record_heap_bytes();
+        let mut histogram = Histogram::default();
+        backup.survey_logs(&mut histogram, NOW);
+        assert!(backup.trim_logs(histogram.level(bytes / 3, 0).unwrap(), NOW));
+        let outputs = std::iter::from_fn(|| backup.poll_output());
+        outputs
+            .filter_map(|output| if let Output::Send { message, .. } = output { Some(message) } else { None })
+            .collect()
+    }
+
+    // Catches: a backup that leaves a primary of release 0.1.4 without a request that it acts on; a later primary that
+    // acts on both.
+    #[test]
+    fn a_shrink_follows_a_trim_for_the_primaries_that_need_it() {
+        let mut nodes = owners(CACHE_PREFIX, Capabilities::current());
+        let [trim, shrink] = requests(&mut nodes[1]).try_into().unwrap();
+        assert!(matches!(
+            (&trim, &shrink),
+            (Message::Trim(_), Message::Shrink(Shrink { records: 195..=205, .. }))
+        ));
+        let backup = nodes[1].me().clone();
+        nodes[0].receive(&backup, shrink, NOW);
+        assert_eq!(lens(&nodes)[0], 300);
+        nodes[0].receive(&backup, trim, NOW);
+        assert!((195..=205).contains(&lens(&nodes)[0]));
+    }
+
     /// The wire format. Changing it breaks compatibility between releases.
     #[test]
     fn golden_bytes_of_a_trim() {
-        let trim = Message::Trim(Trim { partition: PartitionId::new(3), level: Level::ALL });
-        assert_eq!(crate::tests::golden::cache::encode(&trim), [85, 3, 0, 100]);
-        assert_eq!(crate::tests::golden::cache::decode(&[85, 3, 0, 100]), trim);
+        let current = Order::Current { reserve_bits: 14 };
+        for (order, golden) in [(Order::BySize, &[85, 3, 0, 100][..]), (current, &[85, 3, 128, 224, 1, 100])]
+        {
+            let level = WireLevel::new(Level::ALL, order);
+            assert_eq!((level.level(), level.order()), (Level::ALL, order));
+            let trim = Message::Trim(Trim { partition: PartitionId::new(3), level });
+            assert_eq!(crate::tests::golden::cache::encode(&trim), golden);
+            assert_eq!(crate::tests::golden::cache::decode(golden), trim);
+        }
     }
 
     #[test]

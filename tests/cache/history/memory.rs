@@ -8,12 +8,16 @@ const LIMIT: u64 = 2 << 20;
 
 /// Opens a history on three nodes with these values of `max_memory`.
 async fn open_with(limits: [u64; 3]) -> (Network, [Muster; 3], Vec<History>) {
+    open_limited(HistoryConfig::new("h"), limits).await
+}
+
+async fn open_limited(config: HistoryConfig, limits: [u64; 3]) -> (Network, [Muster; 3], Vec<History>) {
     let network = Network::new();
     network.rule("*", "*", Fault::Delay(SECOND / 1000..SECOND / 500));
     let nodes = cluster(&network, NAMES).await;
     let mut all = Vec::new();
     for (node, limit) in nodes.iter().zip(limits) {
-        all.push(node.history(HistoryConfig::new("h").max_memory(limit)).await.unwrap());
+        all.push(node.history(config.clone().max_memory(limit)).await.unwrap());
     }
     for history in &all {
         history.until_ready(WATCHDOG).await.unwrap();
@@ -199,4 +203,93 @@ async fn edits_on_a_full_side_of_a_split_outlast_the_heal() {
 async fn remove_from_each(history: &History, rooms: &[String], positions: Vec<Position>) {
     join_all(rooms.iter().zip(positions).map(|(room, at)| history.remove(room, at).map(Result::unwrap)))
         .await;
+}
+
+// Catches: a newest message that is ranked by its size, and so goes before the old messages of smaller rooms.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_large_message_stays_while_other_rooms_have_several() {
+    for limits in [[LIMIT; 3], [LIMIT, 100 * LIMIT, 100 * LIMIT]] {
+        let (_network, _nodes, all) = open_with(limits).await;
+        let (idle, large, flooded) = (rooms(0..50), rooms(50..54), rooms(54..55));
+        for _ in 0..4 {
+            publish_to_each(&all[0], &idle, 3000).await;
+        }
+        sleep(10 * SECOND).await;
+        publish_to_each(&all[1], &large, 100_000).await;
+        for _ in 0..100 {
+            publish_to_each(&all[1], &flooded, 20_000).await;
+            sleep(SECOND / 10).await;
+        }
+        for room in &idle {
+            assert_eq!(retained(&all[2], room, 4).await, 4, "the flooded room pays before {room}");
+        }
+        for _ in 0..16 {
+            publish_to_each(&all[0], &idle, 3000).await;
+            sleep(SECOND).await;
+        }
+        assert_bounded(&all).await;
+        let counts = join_all(idle.iter().map(|room| retained(&all[2], room, 20))).await;
+        assert!(counts.iter().all(|count| *count >= 2) && counts.iter().any(|count| *count < 20));
+        for room in &large {
+            assert_eq!(retained(&all[2], room, 1).await, 1, "{room}");
+        }
+    }
+}
+
+// Catches: a few large messages that displace the only message of many small rooms.
+#[tokio::test(start_paused = true)]
+async fn among_newest_messages_the_largest_go_first() {
+    let (_network, _nodes, all) = open_with([LIMIT; 3]).await;
+    let small = rooms(0..100);
+    publish_to_each(&all[0], &small, 100).await;
+    for batch in rooms(100..160).chunks(2) {
+        publish_to_each(&all[1], batch, 100_000).await;
+    }
+    assert_bounded(&all).await;
+    for room in &small {
+        assert_eq!(retained(&all[2], room, 1).await, 1, "{room}");
+    }
+}
+
+// Catches: expired groups that outlast the messages of live rooms; a quiet room's subscriber that is reset for them.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn expired_groups_go_before_any_message() {
+    for limits in [[LIMIT; 3], [LIMIT, 100 * LIMIT, 100 * LIMIT]] {
+        // Shorter than the default only because idle time is not free to simulate.
+        let config = HistoryConfig::new("h").max_age(600 * SECOND);
+        let (_network, _nodes, all) = open_limited(config, limits).await;
+        let mut quiet = all[2].subscribe("quiet", Start::Now).await.unwrap();
+        all[0].publish("quiet", "before").await.unwrap();
+        assert_eq!(next(&mut quiet).await, "before");
+        // Long names fill the memory with few groups.
+        let ended: Vec<String> = (0..600).map(|number| format!("{number:0500}")).collect();
+        for (turn, batch) in ended.chunks(50).enumerate() {
+            match turn % 3 {
+                0 => drop(publish_to_each(&all[0], batch, 1).await),
+                1 => drop(join_all(batch.iter().map(|room| retained(&all[0], room, 0))).await),
+                _ => {
+                    publish_to_each(&all[0], batch, 1).await;
+                    join_all(batch.iter().map(|room| all[0].clear(room).map(Result::unwrap))).await;
+                }
+            }
+        }
+        sleep(601 * SECOND).await;
+        let mut empty = all[2].subscribe("empty", Start::Now).await.unwrap();
+        let live = rooms(0..60);
+        for _ in 0..10 {
+            publish_to_each(&all[1], &live, 2500).await;
+            sleep(4 * SECOND).await;
+        }
+        assert_bounded(&all).await;
+        assert!(all.iter().any(|history| history.stats().evictions > 0));
+        let counts = join_all(live.iter().map(|room| retained(&all[2], room, 10))).await;
+        assert_eq!(counts, [10; 60]);
+        for room in ["quiet", "empty"] {
+            all[0].publish(room, "after").await.unwrap();
+        }
+        assert_eq!(items(&mut quiet).await, "after");
+        assert_eq!(items(&mut empty).await, "after");
+    }
 }

@@ -107,7 +107,7 @@ impl Eviction {
         hosted.cells().nth(self.hand.fetch_add(1, Ordering::Relaxed) % usize::from(SHARDS))
     }
 
-    /// Cuts the largest groups of a history to a common size.
+    /// Evicts the records of a history down to a common level.
     fn trim_logs(&self, driver: &Driver, hosted: &HostedCache, effects: &mut Effects) {
         let Some(max) = self.max_memory else { return };
         // A transfer must not displace all records. Those of tiny groups need the other half for indexes and replies.

@@ -49,6 +49,7 @@ mod archive;
 mod edit;
 mod edit_reserve;
 pub(crate) mod eviction;
+mod expired;
 mod extent;
 #[cfg(all(feature = "testing", feature = "history"))]
 pub(crate) mod fuzz;
