@@ -55,8 +55,8 @@
 //! Clocks need not agree. A node reads a peer's monotonic clock before it sends a deadline, and rounds against the
 //! record: each hop, from the caller to the primary, from there to a backup and to each later owner, can shorten its
 //! lifetime by one network delay plus a millisecond. Allow for that if a record serves as a lease. The nodes' clock
-//! rates must be within 200 ppm; a greater difference moves a deadline by that fraction of the time to live, plus at
-//! most a minute's drift.
+//! rates must be within 200 ppm; a greater difference moves a deadline by that fraction of the time to live. The first
+//! writes after a quiet period use an older reading, which adds the drift of a minute or of their time to live.
 //!
 //! # Memory and eviction
 //!
@@ -128,7 +128,7 @@
 //! | an atomic operation; a put into a `DuplicateBag`; any write to a `Strong` cache | It is not repeated. The call fails with `Unreachable` or `NotEnoughAcks`, and the write may have been applied. |
 //!
 //! No attempt is executed after the call has succeeded, even if the former primary keeps running across a split. A
-//! primary refuses a repeatable write that has travelled for a round trip plus 500 ms, or plus 2 s if it is large, and
+//! primary refuses a repeatable write that has travelled for a round trip plus 1 s, or plus 2 s if it is large, and
 //! the caller's node then sends it again with more time. That node waits for this expiry before it turns to a new
 //! primary, unless the former one has ended, or the majority has found that its address refuses connections. A write in
 //! the first round trip of a link has no expiry, and is repeated only in that case.
@@ -149,7 +149,8 @@
 //! * **A node drains.** [`Muster::drain`](crate::Muster::drain) waits until other nodes have all of its data. If no
 //!   remaining node has the cache open, it fails at once and names the cache in
 //!   [`without_taker`](crate::DrainTimeout::without_taker). A shutdown then loses that data. At one end of a broken
-//!   link, the drain times out if the other end serves a partition that they share.
+//!   link, the drain times out if the other end serves a partition that they share. An operation that reaches a primary
+//!   during its hand-over waits there for up to 2 s, and then goes to the successor, except in a `Strong` cache.
 //! * **A node closes the cache.** Its peers treat that as a crash. It cannot reopen the cache until its scope restarts,
 //!   because it has forgotten promises on which its peers still rely. A node that never took part, because its options
 //!   differed, can reopen it.

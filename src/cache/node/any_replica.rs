@@ -10,7 +10,7 @@ use crate::cache::config::WriteMode;
 #[cfg(feature = "consensus")]
 use crate::cache::consensus::{CopyMessage, Decided, SearchMessage, StrongContext, StrongReplica};
 use crate::cache::error::CacheError;
-use crate::cache::operation::{Reply, WriteCommand};
+use crate::cache::operation::{Command, Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{self, Config, Context, Coverage, OwnerState, ReplicaEffect, ReplicaMessage};
 use crate::cache::store::Store;
@@ -159,6 +159,41 @@ impl Replica {
             #[cfg(feature = "consensus")]
             Replica::Strong(_) => false,
         }
+    }
+
+    /// Returns `true` if this node is a plain primary that cannot execute `command` until an orderly change of the
+    /// partition is complete, or is about to become one in the epoch `expected`.
+    #[inline]
+    pub(super) fn is_pausing(&self, command: &Command, expected: Option<&Epoch>, ctx: Context<'_>) -> bool {
+        match self {
+            Replica::Plain(replica) => {
+                let needs_positions = matches!(command, Command::Write(WriteCommand::Log(_)));
+                replica.is_pausing(needs_positions, ctx)
+                    || expected.is_some_and(|epoch| replica.would_succeed_in(epoch, ctx))
+            }
+            #[cfg(feature = "consensus")]
+            Replica::Strong(_) => false,
+        }
+    }
+
+    /// Returns `true` if this is a plain replica that has seen only orderly changes since the beginning of `epoch`.
+    pub(super) fn is_orderly_since(&self, epoch: &Epoch) -> bool {
+        match self {
+            Replica::Plain(replica) => replica.is_orderly_since(epoch),
+            #[cfg(feature = "consensus")]
+            Replica::Strong(_) => false,
+        }
+    }
+
+    /// Returns the epoch whose primary should get an operation: that of the newest config, or that of the successor to
+    /// which this node has just handed the partition over.
+    pub(super) fn target_epoch(&self) -> Option<&Epoch> {
+        let successor = match self {
+            Replica::Plain(replica) => replica.successor_epoch(),
+            #[cfg(feature = "consensus")]
+            Replica::Strong(_) => None,
+        };
+        self.config().map(|config| &config.epoch).max(successor)
     }
 
     pub(super) fn state(&self) -> OwnerState {

@@ -12,7 +12,10 @@
 //!
 //! # Invariants
 //! * The sender uses the lower bound of the offset, reduced by [`DRIFT_DIVISOR`] as it ages. A record thus
-//!   never expires later on the receiver than on the sender, and earlier by at most the delay of one `Tell`.
+//!   never expires later on the receiver than on the sender, and earlier by at most the delay of one `Tell` plus that
+//!   reduction.
+//! * A bound is *recent* for [`MAX_AGE`], or for the record's time to live if that is longer. The clocks may drift as
+//!   much during the record's life.
 //! * Without a recent bound, a message with a deadline is held for a round trip. Later messages to that peer
 //!   wait behind it, which keeps the lanes in order. The windows and limits on messages in flight bound the
 //!   queue, and the end of the link discards it.
@@ -32,6 +35,7 @@ use crate::cache::operation::{Command, Operation, Outcome, Reply, WriteCommand, 
 use crate::cache::replica::ReplicaMessage;
 use crate::cache::store::Entry;
 use crate::cache::term::{Marks, Record};
+use crate::runtime::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
@@ -40,7 +44,7 @@ use crate::wire::capabilities::Capability;
 const DRIFT_DIVISOR: i64 = 5_000;
 /// A bound of this age is still used, but the peer is asked again.
 const REFRESH_AFTER: Duration = Duration::from_secs(1);
-/// A bound of this age is no longer used.
+/// A bound of this age is used only for records that live even longer.
 const MAX_AGE: Duration = Duration::from_secs(60);
 /// If the bounds are further apart than this, in microseconds, the `Tell` may have been stalled. The peer is
 /// asked once more before a deadline is translated.
@@ -112,7 +116,7 @@ impl PeerClock {
         let upper = time.saturating_sub(asked);
         // An earlier bound above the upper one shows that a clock has drifted more than assumed, or was
         // paused.
-        let earlier = self.offset(now, MAX_AGE).filter(|earlier| *earlier <= upper);
+        let earlier = self.offset(now, Duration::MAX).filter(|earlier| *earlier <= upper);
         let best = earlier.map_or(lower, |earlier| earlier.max(lower));
         self.offset = Some(OffsetBound { micros: best, since: now });
         self.round_trip = Some(Duration::from_micros(micros(now).abs_diff(asked)));
@@ -210,11 +214,12 @@ impl Clocks {
         now: Duration,
     ) {
         let Some(Output::Send { to, message, .. }) = outputs.back_mut() else { return };
-        let mut has_deadline = false;
+        let mut first_deadline = None;
         for_each_record(message, &mut |record| {
-            has_deadline |= record.deadline().is_some();
+            first_deadline = earliest(first_deadline, record.deadline());
             remove_unreadable_marks(record, to, peers);
         });
+        let has_deadline = first_deadline.is_some();
         // The handshake is unordered, and must also reach a peer that is never asked.
         let is_handshake = matches!(message, Message::Base(CacheMessage::Hello { .. } | CacheMessage::Bye));
         let has_time =
@@ -238,7 +243,8 @@ impl Clocks {
             }
         }
         let to = to.clone();
-        let max_age = if has_deadline { MAX_AGE } else { Duration::MAX };
+        let max_age =
+            first_deadline.map_or(Duration::MAX, |deadline| deadline.saturating_sub(now).max(MAX_AGE));
         let clock = self.by_peer.entry(to.clone()).or_default();
         if !clock.holds(has_deadline)
             && let Some(offset) = clock.offset(now, max_age)
@@ -284,7 +290,9 @@ impl Clocks {
             return None;
         }
         clock.asked = None;
-        let is_first = clock.offset(now, MAX_AGE).is_none();
+        // An older bound does as well if it is better than the new one, as on a link that has begun to lag.
+        let has_better = clock.offset(now, Duration::MAX) > Some(time.saturating_sub(micros(now)));
+        let is_first = clock.offset(now, MAX_AGE).is_none() && !has_better;
         let is_imprecise = clock.learn(asked, time, now) > MAX_FIRST_ERROR_US;
         clock.repeated = is_imprecise && is_first && !clock.repeated;
         Some(std::mem::take(&mut clock.held))

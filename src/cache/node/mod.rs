@@ -29,7 +29,7 @@
 //!   Partitions are placed on a consistent-hash ring of the participants.
 //! * **A forwarded operation is never forwarded again**, so it cannot loop. A write or a primary read is
 //!   executed only by a serving primary whose epoch is at least the one that the origin knows. Other nodes
-//!   respond with a redirect.
+//!   respond with a redirect. A primary that is handing over does so once its successor can serve.
 //! * **Every operation ends exactly once**, by its deadline, unless it is cancelled. While a partition has no
 //!   primary, its operations wait, and are retried with backoff and whenever the partition's state changes.
 //! * **A write that is not idempotent is executed at most once.** A lost response leaves a write in doubt.
@@ -69,7 +69,6 @@ use super::config::{CacheConfig, ReadMode, WriteMode};
 #[cfg(feature = "consensus")]
 use super::consensus::CopyMessage;
 use super::error::CacheError;
-use super::operation::log::CACHE_PREFIX;
 use super::operation::log::eviction::{Histogram, Level};
 use super::operation::{Command, Options, ReadCommand, Reply, scope};
 use super::partition::PartitionId;
@@ -91,6 +90,7 @@ mod clocks;
 pub mod codec;
 mod commands;
 mod compat;
+mod deferred;
 mod effect;
 mod expiry;
 mod foundings;
@@ -664,6 +664,7 @@ impl CacheNode {
         // Process the replicas' results first: their `NotEnoughAcks` is more informative than the plain
         // timeout with which the operation would end below.
         self.run_to_quiescence(now);
+        self.server.handle_timeout(now, &mut self.shared);
         self.calls.handle_timeout(now, &mut self.shared);
         self.run_to_quiescence(now);
     }
@@ -760,9 +761,8 @@ impl CacheNode {
     fn on_peer_up(&mut self, peer: &Peer, now: Duration) {
         let shared = &mut self.shared;
         shared.membership.handle_peer_up(peer, now);
-        // Forwarded writes expire on the peer's clock, except those of a `Strong` cache and the appends to a message
-        // history.
-        if !shared.settings.is_strong() && !shared.settings.config.name.starts_with(CACHE_PREFIX) {
+        // Forwarded writes expire on the peer's clock, except those of a `Strong` cache. So do a history's records.
+        if !shared.settings.is_strong() {
             shared.outbox.track_clock(peer, shared.membership.peers(), now);
         }
         self.share_departures(&Audience::only(peer), now);
@@ -785,6 +785,7 @@ impl CacheNode {
             strong.handle_peer_down(peer, now);
         }
         self.shared.with_each_replica(now, |replica, context| replica.handle_peer_down(peer, context));
+        self.server.handle_peer_down(peer);
         self.calls.lose_peer(peer, now, &mut self.shared);
         self.shared.outbox.mark_changed();
     }
@@ -957,6 +958,7 @@ impl CacheNode {
         self.expiry.schedule(next_deadline);
         self.memory.account(index, now, &mut self.shared, &mut self.uses);
         self.shared.replicas.set_alarm(index);
+        self.server.resume(index, now, &mut self.shared);
     }
 
     /// Passes an event of the replica at `index` on to the application.
@@ -1181,6 +1183,7 @@ impl CacheNode {
         if let Some(strong) = self.shared.replicas.strong() {
             next = earliest(next, strong.poll_timeout());
         }
+        next = earliest(next, self.server.poll_timeout());
         next = earliest(next, self.expiry.poll_timeout());
         next = earliest(next, self.memory.poll_timeout());
         earliest(next, self.uses.poll_timeout())

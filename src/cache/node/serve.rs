@@ -1,14 +1,16 @@
 //! The receiver's side of a forwarded operation.
 //!
-//! The receiver validates each operation and either executes or rejects it; it never forwards it. Epochs
-//! fence stale primaries: a node that knows only an older epoch than the origin does rejects writes and
-//! primary reads. Writes are deduplicated by origin and request ID (see [`reply_cache`](super::reply_cache)).
+//! The receiver validates each operation and either executes or rejects it; it never forwards it. While a primary
+//! pauses for an orderly change, the operation is [deferred](super::deferred) first. Epochs fence stale primaries: a
+//! node that knows only an older epoch than the origin does rejects writes and primary reads. Writes are deduplicated by
+//! origin and request ID (see [`reply_cache`](super::reply_cache)).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::clocks::micros;
 use super::commands::{ForwardCommand, lane_for};
+use super::deferred::Deferred;
 use super::message::{CacheMessage, ForwardOptions};
 use super::quorum::ReadResponse;
 use super::reply_cache::{Lookup, ReplyCache};
@@ -52,6 +54,7 @@ pub(super) struct Server {
     forwarded_writes: IdMap<ForwardedWrite>,
     /// The deduplication state for forwarded writes, per origin.
     reply_caches: BTreeMap<Peer, ReplyCache>,
+    deferred: Deferred,
 }
 
 impl Server {
@@ -63,7 +66,12 @@ impl Server {
     /// Returns the number of entries in all tables.
     pub(super) fn footprint(&self) -> usize {
         let remembered: usize = self.reply_caches.values().map(ReplyCache::len).sum();
-        self.forwarded_writes.len() + remembered
+        self.forwarded_writes.len() + remembered + self.deferred.len()
+    }
+
+    #[inline]
+    pub(super) fn poll_timeout(&self) -> Option<Duration> {
+        self.deferred.poll_timeout()
     }
 
     /// Estimates the heap memory of the retained results, in bytes.
@@ -91,7 +99,7 @@ impl Server {
         }
     }
 
-    /// Executes or rejects a forwarded operation. The response follows at once, or when the write is committed.
+    /// Executes, rejects or defers a forwarded operation.
     pub(super) fn handle_forward(
         &mut self,
         from: &Peer,
@@ -99,6 +107,42 @@ impl Server {
         now: Duration,
         shared: &mut Shared,
     ) {
+        if forward.options.again {
+            self.deferred.forget_attempt(from, &forward);
+        }
+        if must_wait(&forward, now, shared) && !self.deferred.is_full() && shared.peers().is_up(from) {
+            self.deferred.push(from, forward, now);
+        } else {
+            self.serve(from, forward, now, shared);
+        }
+    }
+
+    /// Serves the deferred operations that an input to the replica at `index` has unblocked.
+    #[inline]
+    pub(super) fn resume(&mut self, index: usize, now: Duration, shared: &mut Shared) {
+        if self.deferred.is_empty() {
+            return;
+        }
+        let partition = shared.replicas.partition_at(index);
+        for (from, forward) in self.deferred.take_ready(partition, now, |it| must_wait(it, now, shared)) {
+            self.serve(&from, forward, now, shared);
+        }
+    }
+
+    /// Answers the deferred operations that have waited for too long.
+    pub(super) fn handle_timeout(&mut self, now: Duration, shared: &mut Shared) {
+        for (from, forward) in self.deferred.take_overdue(now) {
+            self.serve(&from, forward, now, shared);
+        }
+    }
+
+    /// Handles the loss of all messages in flight from `peer`.
+    pub(super) fn handle_peer_down(&mut self, peer: &Peer) {
+        self.deferred.forget_peer(peer);
+    }
+
+    /// Executes or rejects a forwarded operation. The response follows at once, or when the write is committed.
+    fn serve(&mut self, from: &Peer, forward: ForwardCommand, now: Duration, shared: &mut Shared) {
         let ForwardCommand { request, partition, command: operation, options, epoch, expires_us } = forward;
         // Ignore a peer that has not opened the cache with matching options. The `Hello` exchange informs it
         // of a mismatch.
@@ -227,6 +271,14 @@ impl Server {
     }
 }
 
+/// Returns `true` if an operation needs the primary, which is this node as soon as its pause has ended, or its successor.
+#[inline]
+fn must_wait(forward: &ForwardCommand, now: Duration, shared: &Shared) -> bool {
+    let Some(replica) = shared.replicas.of(forward.partition) else { return false };
+    let needs_primary = forward.command.is_write() || forward.options.read_mode == ReadMode::Primary;
+    needs_primary && replica.is_pausing(&forward.command, forward.epoch.as_ref(), shared.context(now).base)
+}
+
 /// Sends a response, unless the link is down or the origin has closed the cache.
 fn answer(to: &Peer, request: u64, attempt: u32, result: Result<Reply, CacheError>, shared: &mut Shared) {
     if shared.peers().can_answer(to) {
@@ -259,9 +311,8 @@ fn check_serving(
         Some(_) if shared.is_holding(now) => Err(CacheError::NotActive { partition }),
         Some(epoch) if known.is_none_or(|known| known <= epoch) => Ok(()),
         _ => {
-            let config = replica.config().filter(|config| config.epoch.primary != shared.settings.me);
-            let primary = config.map(|config| config.epoch.primary.clone());
-            let epoch = config.map(|config| config.epoch.clone());
+            let epoch = replica.target_epoch().filter(|epoch| epoch.primary != shared.settings.me).cloned();
+            let primary = epoch.as_ref().map(|epoch| epoch.primary.clone());
             Err(CacheError::WrongOwner { partition, primary, epoch })
         }
     }

@@ -295,21 +295,24 @@ impl Shared {
 
     /// Checks the result of a write that the local primary has committed.
     ///
-    /// A log command that waited through a change of owners may have waited through a split, and would then
-    /// lose in the merge. Its caller repeats it instead, which is safe.
+    /// A log command that waited through a change of owners may have waited through a split, unless the change was
+    /// orderly, and would then lose in the merge. Its caller repeats it instead, which is safe.
     pub(super) fn confirm_write(
         &self,
         partition: PartitionId,
         result: Result<Reply, CacheError>,
     ) -> Result<Reply, CacheError> {
         let reply = result?;
-        let current = || self.replicas.of(partition)?.config().map(|config| &config.epoch);
-        if self.settings.config.name.starts_with(CACHE_PREFIX)
-            && reply.version.as_ref().map(|version| &version.epoch) != current()
-        {
-            return Err(CacheError::Timeout { applied: Applied::Unknown });
+        if !self.settings.config.name.starts_with(CACHE_PREFIX) {
+            return Ok(reply);
         }
-        Ok(reply)
+        let Some(replica) = self.replicas.of(partition) else { return Ok(reply) };
+        let written_in = reply.version.as_ref().map(|version| &version.epoch);
+        let is_current = written_in == replica.config().map(|config| &config.epoch);
+        if is_current || written_in.is_some_and(|epoch| replica.is_orderly_since(epoch)) {
+            return Ok(reply);
+        }
+        Err(CacheError::Timeout { applied: Applied::Unknown })
     }
 
     /// Checks a write that the local primary is about to execute against the running loads. A `Fill` loses its record

@@ -84,6 +84,11 @@ impl Candidacy {
         self.successor.as_ref().map(|successor| successor.until)
     }
 
+    /// Returns true if this node has handed the partition over to `peer`, and waits for it to begin.
+    pub(super) fn awaits_successor(&self, peer: &Peer) -> bool {
+        self.successor.as_ref().is_some_and(|successor| successor.peer == *peer)
+    }
+
     /// Returns the earliest time for the next inquiry.
     pub(super) fn retry_at(&self) -> Duration {
         self.retry_at

@@ -88,7 +88,7 @@
 //! # Source files
 //! Each file gives its part of the argument in detail: `takeover` (starting an epoch), `primary` (serving and
 //! committing), `stream` and `snapshot` (replication), `follower` (fencing), `reconfigure` (owner changes,
-//! hand-over, purging tombstones), `split` (which side survives) and `merge`.
+//! hand-over, purging tombstones), `orderly` (changes without a fault), `split` (which side survives) and `merge`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -111,6 +111,7 @@ mod late_acks;
 mod log;
 mod merge;
 mod message;
+mod orderly;
 mod outputs;
 mod participants;
 mod primary;
@@ -218,6 +219,8 @@ pub(crate) struct Replica {
     last_stream_id: u64,
     /// The highest epoch counter seen.
     highest_counter: u64,
+    /// The counter of the last epoch in which another side of a split may have existed; see [`orderly`].
+    disorder_counter: Option<u64>,
     outputs: Outputs,
 }
 
@@ -244,6 +247,7 @@ impl Replica {
             // node's uptime. Where incarnations are timestamps, a partition that is recreated after the loss
             // of all replicas also gets later epochs than the lost ones.
             highest_counter: initial_counter(ctx),
+            disorder_counter: None,
             outputs: Outputs::default(),
         }
     }
@@ -513,6 +517,7 @@ impl Replica {
             Role::Leading(_) => self.run_primary(ctx),
             Role::Idle | Role::Following(_) => self.advance_takeover(ctx),
         }
+        self.note_disorder(ctx);
         self.report_stale_promise(ctx);
         self.inform_deposed(ctx);
         self.remember_purges(ctx);

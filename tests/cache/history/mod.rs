@@ -3,6 +3,7 @@
 mod edits;
 mod faults;
 mod groups;
+mod lag;
 mod memory;
 #[cfg(feature = "testing")]
 mod old_node;

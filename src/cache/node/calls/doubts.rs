@@ -25,8 +25,9 @@ use crate::transport::Lane;
 use crate::types::Peer;
 use crate::wire::capabilities::Capability;
 
-/// The time in which an attempt must arrive, beyond a round trip. A longer one would delay a failover.
-const LIFETIME: Duration = Duration::from_millis(500);
+/// The time in which an attempt must arrive, beyond the last measured round trip. A longer one would delay a failover.
+/// A shorter one would waste the first attempt on a link that has begun to lag since.
+const LIFETIME: Duration = Duration::from_secs(1);
 /// The lifetime of a large write.
 const LONG_LIFETIME: Duration = Duration::from_secs(2);
 

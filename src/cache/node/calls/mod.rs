@@ -323,6 +323,11 @@ impl Calls {
             }
             return;
         }
+        if replica.is_pausing(&pending.operation, None, shared.context(now).base) {
+            // Any other node would only redirect it to this one.
+            self.back_off(id, CacheError::NotActive { partition }, now);
+            return;
+        }
         if pending.last_error.is_some() && now >= pending.options.deadline {
             // No response could arrive, and the timeout would hide the known cause.
             return;
@@ -358,6 +363,7 @@ impl Calls {
             Some(hint) if hint.peer == to => hint.epoch,
             _ => known_epoch(partition, &to, shared),
         };
+        pending.redirects.record_try(epoch.as_ref());
         self.pending.enter(id, State::Sent { to: to.clone(), opening, epoch: epoch.clone() }, None);
         // A guess or a hint may lead to a primary that does not know of its successor, as when a split heals.
         let latest = shared.replicas.of(partition).and_then(Replica::config).map(|config| &config.epoch);
@@ -782,8 +788,8 @@ impl Calls {
 }
 
 /// Chooses the peer to forward to. In order of preference: the peer that may already have the write, the
-/// last redirect's hint, and the known primary. Retries rotate through the primary, the ring's owners and
-/// the known owners, any of which may know a newer primary.
+/// last redirect's hint, and the known primary. Once that has refused, retries rotate through it, the ring's owners
+/// and the known owners, any of which may know a newer primary.
 fn choose_target(pending: &Pending, replica: &Replica, shared: &Shared) -> Option<Peer> {
     let up = |peer: &&Peer| shared.peers().is_up(peer);
     if let Some(doubt) = pending.doubts.current()
@@ -791,14 +797,14 @@ fn choose_target(pending: &Pending, replica: &Replica, shared: &Shared) -> Optio
     {
         return Some(&doubt.peer).filter(up).cloned();
     }
-    if let Some(hint) = pending.redirects.hinted_peer().filter(up) {
+    let epoch = replica.target_epoch();
+    if let Some(hint) = pending.redirects.hinted_peer(epoch).filter(up) {
         return Some(hint.clone());
     }
     let known = replica.config();
-    let primary = known.map(|known| &known.epoch.primary).filter(up);
+    let primary = epoch.map(|epoch| &epoch.primary).filter(up);
     let turn = pending.attempts.saturating_sub(1) as usize;
-    // Fast path for the first attempt.
-    if turn == 0
+    if (turn == 0 || !pending.redirects.has_tried(epoch))
         && let Some(primary) = primary
     {
         return Some(primary.clone());
@@ -827,8 +833,7 @@ fn no_target_error(partition: PartitionId, replica: &Replica, shared: &Shared) -
 
 /// Returns the latest known epoch of the partition, if `peer` is its primary.
 fn known_epoch(partition: PartitionId, peer: &Peer, shared: &Shared) -> Option<Epoch> {
-    let known = shared.replicas.of(partition)?.config()?;
-    if known.epoch.primary == *peer { Some(known.epoch.clone()) } else { None }
+    shared.replicas.of(partition)?.target_epoch().filter(|epoch| epoch.primary == *peer).cloned()
 }
 
 /// Chooses a reachable owner by rendezvous hashing. One node always chooses the same owner, while

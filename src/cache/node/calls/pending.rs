@@ -69,11 +69,28 @@ pub(super) struct Redirects {
     hint: Option<Hint>,
     /// The highest epoch named by any redirect.
     highest: Option<Epoch>,
+    /// The highest epoch whose primary has been sent the operation.
+    tried: Option<Epoch>,
 }
 
 impl Redirects {
-    pub(super) fn hinted_peer(&self) -> Option<&Peer> {
-        self.hint.as_ref().map(|hint| &hint.peer)
+    /// Returns the primary that the last redirect has named, unless that of the `known` epoch has replaced it.
+    pub(super) fn hinted_peer(&self, known: Option<&Epoch>) -> Option<&Peer> {
+        let hint = self.hint.as_ref()?;
+        let is_replaced =
+            known.is_some_and(|known| hint.epoch.as_ref() < Some(known) && known.primary != hint.peer);
+        if is_replaced { None } else { Some(&hint.peer) }
+    }
+
+    /// Returns `true` if the operation has been sent to the primary of `epoch`, or of a later one.
+    pub(super) fn has_tried(&self, epoch: Option<&Epoch>) -> bool {
+        epoch <= self.tried.as_ref()
+    }
+
+    pub(super) fn record_try(&mut self, epoch: Option<&Epoch>) {
+        if !self.has_tried(epoch) {
+            self.tried = epoch.cloned();
+        }
     }
 
     pub(super) fn set_hint(&mut self, peer: &Peer, epoch: Option<&Epoch>) {
