@@ -334,6 +334,7 @@ impl<'a> Ranking<'a> {
         // The records of a log are adjacent. Its messages so far are those from `log_start` on.
         let mut current_log = None;
         let mut log_start = 0;
+        let mut has_old_head = false;
         for (Pair { key, value, deadline }, bytes) in store.sized_pairs() {
             let candidate = Candidate { key, bytes, rank: WRITERS, deadline, offset: 0, is_removed: false };
             match Kind::of(key) {
@@ -349,11 +350,15 @@ impl<'a> Ranking<'a> {
                 // Only a merge reads a pinned copy, so it goes before the records that a retry needs.
                 Kind::Writer { is_pinned: true } => writers.push(Candidate { deadline: None, ..candidate }),
                 Kind::Writer { is_pinned: false } => writers.push(candidate),
-                Kind::Last => last.add_record(bytes),
+                Kind::Last => {
+                    last.add_record(bytes);
+                    has_old_head |= expired::is_old_head(key, deadline, now);
+                }
             }
         }
         rank_log(&mut messages[log_start..], order);
-        let (expired, expired_keys) = expired_beyond_reserve(store, order, now);
+        let (expired, expired_keys) =
+            if has_old_head { expired_beyond_reserve(store, order, now) } else { Default::default() };
         last.records -= expired.records;
         last.bytes -= expired.bytes;
         let mut reserved_logs = Vec::new();

@@ -13,6 +13,12 @@ use crate::cache::store::{Pair, Store};
 /// The time after which the empty head that a read has created counts as expired. Its subscribers use it meanwhile.
 const EMPTY_HEAD_AGE: Duration = Duration::from_secs(600);
 
+/// Returns `true` for a head whose log may have expired. A store without one need not be searched.
+pub(super) fn is_old_head(key: &[u8], deadline: Option<Duration>, now: Duration) -> bool {
+    let is_head = key.first() == Some(&1);
+    is_head && deadline.is_some_and(|end| end <= now.saturating_add(HEAD_TTL))
+}
+
 /// Returns the keys of the expired logs' records, with the bytes of each.
 pub(super) fn records(store: &Store, now: Duration) -> Vec<(&[u8], u64)> {
     let mut lingering = Vec::new();
