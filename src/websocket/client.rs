@@ -113,12 +113,7 @@ impl ClientHandle {
         let layer = &self.0.layer;
         let groups: Vec<Group> = groups.into_iter().map(Into::into).collect();
         let greeting = layer.encoder.frame(&greeting.into());
-        self.0
-            .until(|state, limits| match state.has_space(Account::Sends, limits) {
-                Ok(false) => None,
-                Ok(true) | Err(_) => Some(()),
-            })
-            .await;
+        self.0.until_space(Account::Sends).await?;
         let mut entries = Vec::new();
         for group in &groups {
             entries.push(Entering::begin(&self.0, group).await?);

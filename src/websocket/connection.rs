@@ -11,9 +11,9 @@ use tokio::sync::Notify;
 
 use super::guards::Guards;
 use super::layer::Layer;
-use super::state::{Batch, ClientState, Close, Encoding, Limits, Turn};
+use super::state::{Account, Batch, ClientState, Close, Encoding, Limits, Turn};
 use super::stream::{BoxedStream, SharedStream};
-use super::{Event, Incoming};
+use super::{ClientError, Event, Incoming};
 use crate::delivery::{Gap, GapCause, Message, Offer};
 use crate::driver::member::SocketMember;
 use crate::driver::random_seed;
@@ -141,6 +141,16 @@ impl Connection {
                 None => changed.await,
             }
         }
+    }
+
+    /// Waits until a producer may add a frame to `account`.
+    pub(super) async fn until_space(&self, account: Account) -> Result<(), ClientError> {
+        let attempt = |state: &mut State, limits: Limits<'_>| match state.has_space(account, limits) {
+            Ok(true) => Some(Ok(())),
+            Ok(false) => None,
+            Err(closed) => Some(Err(closed)),
+        };
+        self.until(attempt).await
     }
 
     /// Encodes and queues an event that cannot wait.

@@ -200,15 +200,7 @@ impl Follower {
         mut subscription: Box<HistorySubscription>,
     ) -> Option<oneshot::Receiver<Position>> {
         loop {
-            let has_space =
-                self.connection.until(|state, limits| match state.has_space(Account::History, limits) {
-                    Ok(true) => Some(true),
-                    Ok(false) => None,
-                    Err(_closed) => Some(false),
-                });
-            if !has_space.await {
-                return None;
-            }
+            self.connection.until_space(Account::History).await.ok()?;
             // This subscription can be ahead of the feed's, so the feed's progress is a reason to try again too.
             let advanced = self.feed.advanced.notified();
             if let Some(paused) = self.go_live(subscription.position()) {

@@ -51,10 +51,11 @@ pub(crate) enum Capability {
     Zones = 28,
     ShortRenewals = 29,
     ConfigDigests = 30,
+    HistoryRanks = 31,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 28] = [
+const ALL: [(Capability, &str); 29] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -83,6 +84,7 @@ const ALL: [(Capability, &str); 28] = [
     (Capability::Zones, "zones"),
     (Capability::ShortRenewals, "short-renewals"),
     (Capability::ConfigDigests, "config-digests"),
+    (Capability::HistoryRanks, "history-ranks"),
 ];
 
 impl Capability {
@@ -129,6 +131,7 @@ impl Capability {
 /// | `zones` | The node tells its zone. A cache places replicas by zone once all nodes with it open have the capability. |
 /// | `short-renewals` | The node accepts a lease renewal that leaves out an unchanged status. Other nodes get the whole status. As a history's primary, it trims the largest groups at a backup's request. |
 /// | `config-digests` | The node accepts a digest of the owners that a cache knows, and compressed cache frames. Other nodes get all owners once per link. |
+/// | `history-ranks` | As a history's primary, the node evicts expired groups first and each group's newest message last at a backup's request. An older primary is asked only for an amount. |
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Capabilities(u64);
 
@@ -191,10 +194,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 222, 255, 127, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 222, 255, 255, 0, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines","history-changes","cache-shrinks","cluster-ages","removals","actor-turns","zones","short-renewals","config-digests"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines","history-changes","cache-shrinks","cluster-ages","removals","actor-turns","zones","short-renewals","config-digests","history-ranks"]"#
         );
     }
 

@@ -8,6 +8,8 @@
 mod agent;
 mod delay_proxy;
 mod example_node;
+#[cfg(all(feature = "history", feature = "presence"))]
+mod example_rooms;
 mod example_server;
 mod harness;
 #[path = "../../examples/support/ledger.rs"]

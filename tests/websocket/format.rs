@@ -56,6 +56,10 @@ async fn an_encoder_can_give_binary_frames_or_nothing() {
         node.broadcast("room", vec![0xff; len]).await.unwrap();
     }
     for len in [125, 126, 65_535, 65_536] {
-        assert_eq!(peer.frame().await, Some((BINARY, vec![0xff; len])));
+        let mut frame = peer.frame().await.unwrap();
+        if frame.0 == PING {
+            frame = peer.frame().await.unwrap();
+        }
+        assert_eq!(frame, (BINARY, vec![0xff; len]));
     }
 }

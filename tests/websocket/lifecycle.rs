@@ -61,6 +61,23 @@ async fn the_progress_of_a_blocked_write_is_an_answer_and_a_stall_is_not() {
     assert_eq!((client.closed().await, closed_count(&node, "slow")), (1006, 1));
 }
 
+// Catches: pings on a timer alone, which wait behind minutes of data.
+#[tokio::test(start_paused = true)]
+async fn a_slow_client_stays_while_it_reads_a_backlog_from_its_sockets_buffers() {
+    for buffer in [LARGE_BUFFER, 700 << 10] {
+        let (node, sockets) = lone_node(SocketOptions::default()).await;
+        let (mut peer, client) = Peer::joined(&sockets, buffer, &["room"]).await;
+        for number in 0..1500 {
+            node.broadcast("room", numbered(number, 1000)).await.unwrap();
+        }
+        for expected in 0..1500 {
+            assert_eq!(number(&peer.event().await), expected);
+            sleep(millis(200)).await;
+        }
+        assert!(client.is_in("room"));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_pause_of_the_server_closes_no_client() {
     let (_node, sockets) = lone_node(SocketOptions::default()).await;

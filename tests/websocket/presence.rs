@@ -46,6 +46,7 @@ impl List {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_crowd_that_enters_a_room_costs_a_few_encodings_a_second() {
     const USERS: usize = 3000;
     let (_network, nodes) = three_nodes(1).await;

@@ -65,11 +65,8 @@ impl Shrink {
     pub(super) const TAG: u8 = 84;
 
     /// Converts the request to the number of bytes that the local replica must evict. Returns `None` if the replica is
-    /// small enough already, in which case the backup has yet to apply the removals, or if a [`Trim`] came with it.
-    pub(super) fn to_eviction(&self, from: &Peer, shared: &Shared) -> Option<Evict> {
-        if holds_logs(shared) && shared.peers().has(from, Trim::CAPABILITY) == Some(true) {
-            return None;
-        }
+    /// small enough already; the backup then has yet to apply the removals.
+    pub(super) fn to_eviction(&self, shared: &Shared) -> Option<Evict> {
         let store = shared.replicas.of(self.partition)?.store();
         let count = store.len().saturating_sub(self.records);
         let mean = store.mean_record_bytes()?;
@@ -82,8 +79,8 @@ impl Shrink {
 
 /// A backup's request to its primary to evict the records of a history that `level` selects.
 ///
-/// A primary of release 0.1.4 selects nothing in the current [`Order`], and no capability tells it from a later one. So
-/// a [`Shrink`] follows each request, which a later primary ignores.
+/// Release 0.1.4 sends it too, with a level in its own [`Order`]. It does not know the current order, so it gets a
+/// [`Shrink`] instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Trim {
     partition: PartitionId,
@@ -92,7 +89,7 @@ pub(crate) struct Trim {
 
 impl Trim {
     pub(super) const TAG: u8 = 85;
-    const CAPABILITY: Capability = Capability::ShortRenewals;
+    const CAPABILITY: Capability = Capability::HistoryRanks;
 }
 
 /// Asks the `primary` of the replica at `index` to evict `count` records, in the best form that it knows.
@@ -384,14 +381,14 @@ impl Memory {
             if !self.evict_from(index, level, order, MAX_EVICTION_BYTES, now, shared) {
                 self.withdraw_request(index);
             }
-            return Some(());
-        }
-        if shared.peers().has(&primary, Trim::CAPABILITY) == Some(true) {
+        } else if shared.peers().has(&primary, Trim::CAPABILITY) == Some(true) {
             let partition = shared.replicas.partition_at(index);
             let trim = Trim { partition, level: WireLevel::new(level, order) };
-            shared.send(primary.clone(), Lane::Control, Message::Trim(trim));
+            shared.send(primary, Lane::Control, Message::Trim(trim));
+        } else {
+            ask_to_shrink(primary, index, count, shared)?;
         }
-        ask_to_shrink(primary, index, count, shared)
+        Some(())
     }
 
     /// Handles a backup's request. If that selects nothing, the backup has yet to apply the removals.
@@ -596,21 +593,14 @@ mod tests {
             .collect()
     }
 
-    // Catches: a backup that leaves a primary of release 0.1.4 without a request that it acts on; a later primary that
-    // acts on both.
+    // Catches: a level in the current order that goes to a primary of release 0.1.4, where it would select nothing.
     #[test]
-    fn a_shrink_follows_a_trim_for_the_primaries_that_need_it() {
+    fn only_a_primary_that_knows_the_current_order_gets_a_level() {
         let mut nodes = owners(CACHE_PREFIX, Capabilities::current());
-        let [trim, shrink] = requests(&mut nodes[1]).try_into().unwrap();
-        assert!(matches!(
-            (&trim, &shrink),
-            (Message::Trim(_), Message::Shrink(Shrink { records: 195..=205, .. }))
-        ));
-        let backup = nodes[1].me().clone();
-        nodes[0].receive(&backup, shrink, NOW);
-        assert_eq!(lens(&nodes)[0], 300);
-        nodes[0].receive(&backup, trim, NOW);
-        assert!((195..=205).contains(&lens(&nodes)[0]));
+        assert!(matches!(requests(&mut nodes[1])[..], [Message::Trim(_)]));
+        let released = Capabilities::decode(&[191, 222, 255, 127]);
+        let mut nodes = owners(CACHE_PREFIX, released);
+        assert!(matches!(requests(&mut nodes[1])[..], [Message::Shrink(Shrink { records: 195..=205, .. })]));
     }
 
     /// The wire format. Changing it breaks compatibility between releases.

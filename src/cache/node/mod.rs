@@ -466,7 +466,7 @@ impl CacheNode {
             }
             Message::Evict(request) => self.handle_evict(from, &request, now),
             Message::Shrink(request) => {
-                if let Some(request) = request.to_eviction(from, &self.shared) {
+                if let Some(request) = request.to_eviction(&self.shared) {
                     self.handle_evict(from, &request, now);
                 }
             }

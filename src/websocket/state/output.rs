@@ -19,6 +19,10 @@ use super::batch::{Batch, Head, MAX_WRITE_BYTES};
 use super::queue::Queue;
 use crate::node::Time;
 
+/// The timer's ping waits behind all data in the socket's buffers, which a slow client can take minutes to read. So the
+/// data also has a ping after about this many bytes, and the client answers as it reads.
+const BYTES_PER_PING: usize = 32 << 10;
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Schedule {
     #[default]
@@ -70,6 +74,7 @@ pub(super) struct Output {
     /// The answer to the latest ping. Earlier pings need none (RFC 6455, section 5.5.3).
     pong: Option<Encoded>,
     is_ping_due: bool,
+    bytes_since_ping: usize,
     close: CloseFrame,
     schedule: Schedule,
     /// True if a frame must not wait for the end of the write interval.
@@ -152,11 +157,15 @@ impl Output {
         }
         self.schedule = Schedule::Writing { is_woken: false };
         self.is_urgent = false;
+        // A full socket nearly always stops in the middle of a frame, so a control frame might never get its turn.
+        let is_control_frame_next = self.head.is_some() && (self.pong.is_some() || self.needs_ping());
         if let Some(head) = self.head.take().or_else(|| self.take_control_frame()) {
             batch.add_head(head);
         }
         batch.is_last = matches!(self.close, CloseFrame::Writing);
-        self.queue.pin(|number, content| batch.add(number, content));
+        if !is_control_frame_next {
+            self.queue.pin(|number, content| batch.add(number, content));
+        }
         Turn::Write
     }
 
@@ -172,6 +181,7 @@ impl Output {
         let Schedule::Writing { is_woken } = self.schedule else { return false };
         self.queue.unpin(written_through);
         self.head = head;
+        self.bytes_since_ping = self.bytes_since_ping.saturating_add(written.bytes);
         self.next_write_at = now + rest;
         let has_progressed = written.bytes > 0 && self.blocked_since.take().is_some();
         if written.is_blocked {
@@ -212,6 +222,11 @@ impl Output {
         self.is_urgent || self.is_slow || self.queue.balances().total() >= MAX_WRITE_BYTES
     }
 
+    /// A ping for the amount of data causes no write of its own. It goes with the next frame.
+    fn needs_ping(&self) -> bool {
+        self.is_ping_due || self.bytes_since_ping >= BYTES_PER_PING
+    }
+
     fn has_frames(&self) -> bool {
         match self.close {
             CloseFrame::None => {
@@ -227,8 +242,9 @@ impl Output {
         let frame = match &self.close {
             CloseFrame::Writing | CloseFrame::Written => return None,
             CloseFrame::None | CloseFrame::Waiting(_) if self.pong.is_some() => self.pong.take()?,
-            CloseFrame::None if self.is_ping_due => {
+            CloseFrame::None if self.needs_ping() => {
                 self.is_ping_due = false;
+                self.bytes_since_ping = 0;
                 Encoded::ping()
             }
             CloseFrame::Waiting(frame) if self.queue.is_empty() => {

@@ -30,7 +30,7 @@ use crate::run_permit::RunPermit;
 
 /// Returns a port that is free on every interface, and that no other call returns. It is below the ephemeral ports, so
 /// that the kernel gives it to no other socket before the server binds it.
-fn free_port() -> u16 {
+pub(crate) fn free_port() -> u16 {
     static CALLS: AtomicU32 = AtomicU32::new(0);
     let first = 20_000 + std::process::id() % 50 * 200;
     let ports = std::iter::repeat_with(|| first + CALLS.fetch_add(1, Ordering::Relaxed));
@@ -110,7 +110,7 @@ impl Deployment {
 }
 
 /// Sends a request without a body, and returns the response. `head` lacks the last line break.
-fn exchange(address: &str, head: &str) -> std::io::Result<String> {
+pub(crate) fn exchange(address: &str, head: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(WATCHDOG))?;
     stream.write_all(format!("{head}\r\n\r\n").as_bytes())?;

@@ -157,6 +157,7 @@ async fn run(seed: u64) -> Coverage {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn every_user_receives_everything_or_is_told() {
     let variable = |name| std::env::var(name).ok().map(|value: String| value.parse::<u64>().unwrap());
     let first = variable("SIM_SEED").unwrap_or(0);
@@ -165,7 +166,8 @@ fn every_user_receives_everything_or_is_told() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         let result =
             std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| runtime.unwrap().block_on(run(seed))));
-        let replay = format!("replay: SIM_SEED={seed} SIM_RUNS=1 cargo test --test websocket simulation::");
+        let replay =
+            format!("replay: SIM_SEED={seed} SIM_RUNS=1 cargo test --release --test websocket simulation::");
         coverage.add(result.expect(&replay));
     }
     println!("{coverage:?}");

@@ -23,7 +23,6 @@ pub(super) struct Truth {
 pub(super) struct Coverage {
     known_gaps: u64,
     possible_gaps: u64,
-    repeated_snapshots: u64,
     resumes: u64,
     removals: u64,
     closes: u64,
@@ -33,7 +32,6 @@ impl Coverage {
     pub(super) fn add(&mut self, other: Self) {
         self.known_gaps += other.known_gaps;
         self.possible_gaps += other.possible_gaps;
-        self.repeated_snapshots += other.repeated_snapshots;
         self.resumes += other.resumes;
         self.removals += other.removals;
         self.closes += other.closes;
@@ -141,7 +139,6 @@ impl Oracle {
             }
             ("history", Some("chat")) => self.chat.push(text(event).to_owned()),
             ("presence", Some("chat")) => {
-                coverage.repeated_snapshots += u64::from(connection.list.is_some());
                 connection.list.get_or_insert_default().apply(event);
             }
             ("presence_diff", Some("chat")) => connection.list.as_mut().expect("no snapshot").apply(event),

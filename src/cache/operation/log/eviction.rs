@@ -68,8 +68,7 @@ impl Order {
     }
 }
 
-/// A [`Level`] and its [`Order`] on the wire. In the current order, it is above all ranks of release 0.1.4, where it
-/// therefore selects nothing.
+/// A [`Level`] and its [`Order`] on the wire. Release 0.1.4 sends the rank alone, which reads as [`Order::BySize`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WireLevel {
     order_and_rank: u16,

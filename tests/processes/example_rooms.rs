@@ -1,0 +1,173 @@
+//! Runs the server of the rooms guide on three processes. `tests/clients/rooms.mjs` does more, in a browser.
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a panic in a helper fails the test")]
+
+use std::collections::BTreeMap;
+use std::net::TcpStream;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use tokio_tungstenite::tungstenite::{self, Message, WebSocket};
+
+use crate::example_node::example;
+use crate::example_server::{exchange, free_port};
+use crate::process::{Process, WATCHDOG};
+use crate::run_permit::RunPermit;
+
+const LOBBY: &str = "room:lobby";
+
+struct User {
+    socket: WebSocket<TcpStream>,
+    /// The texts of the histories, each after its sender's name.
+    texts: Vec<String>,
+    position: Value,
+    /// The users in the lobby, by the ids of their entries.
+    online: BTreeMap<String, String>,
+    /// The events that are neither of the above, and no heartbeats or gaps.
+    others: Vec<Value>,
+}
+
+impl User {
+    fn connect(address: &str, name: &str) -> Self {
+        let stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(WATCHDOG)).unwrap();
+        let (socket, _) = tungstenite::client(format!("ws://{address}/socket/{name}"), stream).unwrap();
+        Self { socket, texts: Vec::new(), position: Value::Null, online: BTreeMap::new(), others: Vec::new() }
+    }
+
+    /// Reads until `is_done`. A close frame counts as the event `{"close": CODE}`.
+    fn read_until(&mut self, is_done: impl Fn(&Self) -> bool) {
+        let deadline = Instant::now() + WATCHDOG;
+        while !is_done(self) {
+            assert!(Instant::now() < deadline, "{:?} {:?} {:?}", self.texts, self.online, self.others);
+            match self.socket.read().unwrap() {
+                Message::Text(text) => self.handle_event(serde_json::from_str(&text).unwrap()),
+                Message::Close(frame) => self.others.push(json!({ "close": u16::from(frame.unwrap().code) })),
+                _ => {}
+            }
+        }
+    }
+
+    fn handle_event(&mut self, event: Value) {
+        let string = |value: &Value| value.as_str().unwrap().to_owned();
+        let items = |field: &str| event[field].as_array().into_iter().flatten();
+        if event["room"] == LOBBY && event["position"].is_string() {
+            self.position = event["position"].clone();
+        }
+        match event["type"].as_str().unwrap() {
+            "history" => self.texts.push(format!(
+                "{} {}",
+                string(&event["data"]["from"]),
+                string(&event["data"]["text"])
+            )),
+            "presence" | "presence_diff" => {
+                self.online.retain(|id, _| !items("left").any(|left| left == id));
+                for entry in items("entries").chain(items("joined")) {
+                    self.online.insert(string(&entry["id"]), string(&entry["key"]));
+                }
+            }
+            "heartbeat" | "following" | "gap" => {}
+            _ => self.others.push(event),
+        }
+    }
+
+    fn next_other(&mut self) -> Value {
+        self.read_until(|user| !user.others.is_empty());
+        self.others.remove(0)
+    }
+
+    /// Sends a request, and repeats it while the server says so. Returns the type of the answer.
+    fn ask(&mut self, request: Value) -> String {
+        loop {
+            self.socket.send(Message::text(request.to_string())).unwrap();
+            let answer = self.next_other();
+            assert_eq!(answer["key"], request["key"], "{answer}");
+            if answer["retry"] != true {
+                return answer["type"].as_str().unwrap().to_owned();
+            }
+        }
+    }
+
+    fn join(&mut self, room: &str, position: &Value) -> String {
+        self.ask(json!({ "type": "join", "room": room, "key": "join", "position": position }))
+    }
+
+    fn send(&mut self, room: &str, key: &str, data: Value) -> String {
+        self.ask(json!({ "type": "send", "room": room, "key": key, "data": data }))
+    }
+
+    fn expect(&mut self, texts: &[&str], online: &[&str]) {
+        self.read_until(|user| {
+            let mut names = Vec::from_iter(user.online.values());
+            names.sort();
+            user.texts.len() >= texts.len() && names == online
+        });
+        assert_eq!(self.texts, texts);
+    }
+}
+
+#[test]
+fn three_users_chat_through_a_crash_a_kick_and_a_stop() {
+    let _permit = RunPermit::exclusive();
+    let binary = example("rooms");
+    let addresses = || [(); 3].map(|()| format!("127.0.9.1:{}", free_port()));
+    let mesh = addresses();
+    let http = addresses();
+    let mut nodes = [0, 1, 2].map(|node| {
+        let name = format!("n{node}");
+        let mut command = Command::new(&binary);
+        command.envs([
+            ("NODE", &name),
+            ("MESH", &mesh[node]),
+            ("HTTP", &http[node]),
+            ("SEEDS", &mesh.join(",")),
+        ]);
+        Process::spawn(&name, &mut command).unwrap()
+    });
+    let deadline = Instant::now() + WATCHDOG;
+    for (node, address) in http.iter().enumerate() {
+        let get = |path| exchange(address, &format!("GET {path} HTTP/1.0")).unwrap_or_default();
+        let all_nodes = format!(r#"muster_nodes{{scope="chat",node="n{node}"}} 3"#);
+        while !(get("/metrics").contains(&all_nodes) && get("/safe-to-restart").contains("200 OK")) {
+            assert!(Instant::now() < deadline, "{address} has not started");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    let [mut ada, mut bob, mut eve] = [(0, "ada"), (1, "bob"), (2, "eve")].map(|(node, name)| {
+        let mut user = User::connect(&http[node], name);
+        assert_eq!(user.join(LOBBY, &Value::Null), "ok");
+        user
+    });
+    assert_eq!(ada.send(LOBBY, "1", json!({ "say": "hello" })), "ok");
+    assert_eq!(eve.send(LOBBY, "1", json!({ "say": "hi" })), "ok");
+    assert_eq!(ada.send(LOBBY, "2", json!("typing")), "ok");
+    for user in [&mut bob, &mut eve] {
+        assert_eq!(user.next_other()["data"], json!({ "typing": "ada" }));
+        user.expect(&["ada hello", "eve hi"], &["ada", "bob", "eve"]);
+    }
+
+    nodes[2].kill().unwrap();
+    assert_eq!(bob.send(LOBBY, "1", json!({ "say": "missed" })), "ok");
+    let position = eve.position;
+    let mut eve = User::connect(&http[0], "eve");
+    assert_eq!(eve.join(LOBBY, &position), "ok");
+    assert_eq!(eve.send(LOBBY, "1", json!({ "say": "hi" })), "ok");
+    assert_eq!(eve.join("user:bob", &Value::Null), "error");
+    assert_eq!(eve.join("user:eve", &Value::Null), "ok");
+    assert_eq!(bob.send("user:eve", "2", json!({ "say": "in private" })), "ok");
+    eve.expect(&["bob missed", "bob in private"], &["ada", "bob", "eve"]);
+
+    assert_eq!(bob.send(LOBBY, "3", json!({ "kick": "eve" })), "ok");
+    assert_eq!(eve.next_other(), json!({ "type": "removed", "room": LOBBY }));
+    assert_eq!(eve.send(LOBBY, "2", json!({ "say": "refused" })), "error");
+    assert_eq!(eve.join(LOBBY, &Value::Null), "error");
+    for user in [&mut ada, &mut bob] {
+        user.expect(&["ada hello", "eve hi", "bob missed"], &["ada", "bob"]);
+    }
+
+    nodes[1].signal("TERM").unwrap();
+    assert_eq!(bob.next_other(), json!({ "close": 1012 }));
+    drop(bob);
+    assert!(nodes[1].wait().unwrap().success());
+}
