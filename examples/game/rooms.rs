@@ -7,7 +7,7 @@ use muster_router::Muster;
 use muster_router::actors::{Actor, ActorRef, Context, Event, Start, StopReason};
 use muster_router::owners::{ServiceConfig, ServiceError, Serving};
 use serde::{Deserialize, Serialize};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval};
 
 use super::store::Store;
 
@@ -122,20 +122,9 @@ async fn run_room(
     // An error or a late return would drop the world, which a successor can still save.
     tokio::select! {
         () = close => {}
-        () = out_of_time(&mut context), if reason != StopReason::Idle => eprintln!("room {name:?} has not closed in time"),
+        () = context.out_of_time() => eprintln!("room {name:?} has not closed in time"),
     }
     Ok(world)
-}
-
-/// Completes shortly before a stopping actor would be cancelled.
-async fn out_of_time<A: Actor>(context: &mut Context<A>) {
-    let is_cut_off = async {
-        while !matches!(context.next().await, Event::Stop(StopReason::MajorityLost)) {
-            sleep(Duration::from_millis(100)).await;
-        }
-    };
-    let _ = timeout(Duration::from_secs(15), is_cut_off).await;
-    sleep(Duration::from_millis(700)).await;
 }
 
 /// Broadcasts the new inputs to the room's players. If the node's queue is full, the next tick tries again.

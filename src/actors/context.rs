@@ -8,8 +8,10 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
-use super::mailbox::{Attempt, Mailbox, Run};
+use super::limits;
+use super::mailbox::Mailbox;
 use super::program::{decode, encode};
+use super::run::{Attempt, Run};
 use super::{Actor, StopReason};
 use crate::cache::Term;
 use crate::owners::queue::{Job, Response};
@@ -55,6 +57,7 @@ impl<A: Actor> Context<A> {
     ///
     /// After any request but [`Idle`](StopReason::Idle), it returns that request again at once. The reason becomes
     /// [`MajorityLost`](StopReason::MajorityLost) if the node is cut off meanwhile, which leaves the actor less time.
+    /// [`out_of_time`](Self::out_of_time) completes shortly before its time is up.
     ///
     /// # Cancel safety
     /// This method is cancel safe, so it can be a branch of `select!`.
@@ -63,6 +66,7 @@ impl<A: Actor> Context<A> {
         tokio::task::coop::consume_budget().await;
         let run = self.run.clone();
         let mailbox = &run.mailbox;
+        let _waiting = Waiting::new(mailbox);
         loop {
             // A stopping scope delivers nothing: its peers may already know of the stop, and then take over at once.
             if mailbox.host.driver.is_stopped() {
@@ -76,6 +80,7 @@ impl<A: Actor> Context<A> {
                 // it now. A stop request would make the actor save, although it lacks that state.
                 return std::future::pending().await;
             }
+            run.turns.handle_ready(mailbox);
             while let Some(job) = mailbox.queue.pop() {
                 if let Some(event) = open(mailbox, job) {
                     self.idle_since = None;
@@ -84,7 +89,7 @@ impl<A: Actor> Context<A> {
             }
             if let Some(reason) = mailbox.stop_reason() {
                 run.handle_asked_to_move();
-                let is_urgent = mailbox.is_dismissed() || mailbox.host.is_cut_off();
+                let is_urgent = mailbox.dismissal().is_some() || mailbox.host.is_cut_off();
                 return Event::Stop(if is_urgent { StopReason::MajorityLost } else { reason });
             }
             let idle_since = *self.idle_since.get_or_insert_with(Instant::now);
@@ -96,10 +101,44 @@ impl<A: Actor> Context<A> {
             tokio::select! {
                 biased;
                 () = mailbox.queue.changed() => {}
-                () = mailbox.until(|mailbox| mailbox.stop_reason().is_some()) => {}
+                () = mailbox.until(|mailbox| mailbox.stop_reason().is_some() || mailbox.has_missed_turn()) => {}
                 () = sleep_until(idle_at) => {}
             }
         }
+    }
+
+    /// Completes shortly before the actor would be cancelled, which loses its state.
+    ///
+    /// Race a save against this, and return the state if this wins, so that the successor can save it. The
+    /// [guide](crate::guide::actors#with-a-database) has an example. The future does not borrow the context.
+    ///
+    /// It follows whichever [limit](crate::owners#slow-code) applies to the actor's start, its message or its stop, also
+    /// if that changes meanwhile. It completes when a tenth of the limit is left, or 250 ms if that is more, but not in
+    /// its first half. The timeout of a running [`drain`](crate::Muster::drain) or
+    /// [`graceful_shutdown`](crate::Muster::graceful_shutdown) counts as a limit too, because the node may stop then.
+    /// While the actor has no limit, as after [`Idle`](StopReason::Idle), the future stays pending.
+    ///
+    /// # Cancel safety
+    /// The future is cancel safe.
+    pub fn out_of_time(&self) -> impl Future<Output = ()> + Send + use<A> {
+        let run = self.run.clone();
+        async move { limits::out_of_time(&run).await }
+    }
+}
+
+/// Marks the actor as not busy until it is dropped.
+struct Waiting<'a>(&'a Mailbox);
+
+impl<'a> Waiting<'a> {
+    fn new(mailbox: &'a Mailbox) -> Self {
+        mailbox.set_busy(false);
+        Self(mailbox)
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.set_busy(true);
     }
 }
 

@@ -7,23 +7,26 @@
 //! mailbox admits a call only if it has admitted the named call, or a later one. So when a move sends some calls back,
 //! the later ones are refused too, wherever they arrive, and their caller repeats them in order.
 
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
 
 use super::StopReason;
 use crate::cache::Term;
 use crate::driver::accepted::Held;
+use crate::owners::Call;
 use crate::owners::host::Host;
 use crate::owners::leaving::LeavingActor;
 use crate::owners::queue::Queue;
 use crate::owners::rules::Mutation;
 use crate::owners::tenant::Admission;
 use crate::owners::wire::{Envelope, Outcome};
-use crate::owners::{Call, Inherited};
 use crate::runtime::sync::Mutex;
 use crate::types::Peer;
 
@@ -68,18 +71,46 @@ struct Arrival {
     unused_since: u64,
     /// Makes this node fail its `started` check.
     counted: Option<Held>,
+    /// True if the key starts on no node, with or without the state, although there is no outage.
+    is_key_blamed: bool,
 }
 
 /// A key whose partition has been released.
 struct Departure {
     /// `None` once the key's task hands the state over.
     leaving: Option<LeavingActor>,
-    turn: Option<OwnedSemaphorePermit>,
-    /// True once another actor of the key has won at the heal of a split.
-    is_dismissed: bool,
+    turn: Turn,
+    /// The time that the actor took to return its state.
+    stop_time: Option<Duration>,
+    /// When another actor of the key won at the heal of a split.
+    dismissed_at: Option<Duration>,
+}
+
+/// How far a leaving actor is with its [turn](super::turns).
+enum Turn {
+    Awaited,
+    Missed(MissedTurn),
+    /// The actor has been asked to stop. An urgent stop has no permit.
+    Begun {
+        since: Duration,
+        permit: Option<OwnedSemaphorePermit>,
+    },
+}
+
+/// A turn that has come while the actor was busy.
+#[derive(Clone, Copy)]
+pub(super) struct MissedTurn {
+    pub(super) reason: StopReason,
+    pub(super) since: Duration,
 }
 
 impl State {
+    /// Returns the turn of a leaving key whose actor has not ended.
+    fn turn(&mut self) -> Option<&mut Turn> {
+        let departure = self.departure.as_mut().filter(|departure| departure.leaving.is_some())?;
+        Some(&mut departure.turn)
+    }
+
     /// Returns the reason why the call is out of order, if it is.
     fn check_order(&self, envelope: &Envelope) -> Result<(), Outcome> {
         let caller = self.callers.iter().find(|caller| caller.peer == envelope.from);
@@ -117,7 +148,10 @@ pub(super) struct Mailbox {
     pub(super) token: u64,
     pub(super) queue: Arc<Queue>,
     state: Mutex<State>,
-    /// Wakes all waiters at the result of a start, at the partition's release, and when the stop request changes.
+    /// True while an actor that has started is outside `next`.
+    is_busy: AtomicBool,
+    /// Wakes all waiters at the result of a start, at the partition's release, and when the turn, the stop request or the
+    /// actor's phase changes.
     changed: Notify,
 }
 
@@ -130,6 +164,7 @@ impl Mailbox {
             token,
             queue: Queue::new(&host.stats),
             state: Mutex::default(),
+            is_busy: AtomicBool::new(false),
             changed: Notify::new(),
         })
     }
@@ -188,15 +223,21 @@ impl Mailbox {
         self.state.lock().arrival.as_ref().map(|arrival| arrival.unused_since)
     }
 
+    pub(super) fn is_key_blamed(&self) -> bool {
+        self.state.lock().arrival.as_ref().is_some_and(|arrival| arrival.is_key_blamed)
+    }
+
     /// Records the arrival of a predecessor's state, which is `counted` until it is used or has failed everywhere.
     pub(super) fn handle_arrival(&self, unused_since: u64, counted: Held) {
-        self.state.lock().arrival = Some(Box::new(Arrival { unused_since, counted: Some(counted) }));
+        self.state.lock().arrival =
+            Some(Box::new(Arrival { unused_since, counted: Some(counted), is_key_blamed: false }));
     }
 
     /// Records that no other node is left to try the inherited state, so that it no longer counts against this one.
-    pub(super) fn handle_state_stays(&self) {
+    pub(super) fn handle_state_stays(&self, is_key_blamed: bool) {
         if let Some(arrival) = &mut self.state.lock().arrival {
             arrival.counted = None;
+            arrival.is_key_blamed = is_key_blamed;
         }
     }
 
@@ -227,11 +268,71 @@ impl Mailbox {
     /// Returns the guard that counts the key as leaving, once, if its partition has been released. The key's task then
     /// hands the state over.
     pub(super) fn take_leaving(&self) -> Option<LeavingActor> {
-        self.state.lock().departure.as_mut()?.leaving.take()
+        let leaving = self.state.lock().departure.as_mut()?.leaving.take();
+        self.changed.notify_waiters();
+        leaving
     }
 
     pub(super) fn take_turn(&self) -> Option<OwnedSemaphorePermit> {
-        self.state.lock().departure.as_mut()?.turn.take()
+        match &mut self.state.lock().departure.as_mut()?.turn {
+            Turn::Begun { permit, .. } => permit.take(),
+            Turn::Awaited | Turn::Missed(_) => None,
+        }
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.is_busy.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_busy(&self, is_busy: bool) {
+        self.is_busy.store(is_busy, Ordering::Relaxed);
+    }
+
+    pub(super) fn awaits_turn(&self) -> bool {
+        matches!(self.state.lock().turn(), Some(Turn::Awaited))
+    }
+
+    pub(super) fn has_missed_turn(&self) -> bool {
+        matches!(self.state.lock().turn(), Some(Turn::Missed(_)))
+    }
+
+    /// Returns the time of the turn that the actor has begun or missed.
+    pub(super) fn turn_since(&self) -> Option<Duration> {
+        match &self.state.lock().departure.as_ref()?.turn {
+            Turn::Awaited => None,
+            Turn::Missed(MissedTurn { since, .. }) | Turn::Begun { since, .. } => Some(*since),
+        }
+    }
+
+    pub(super) fn stop_time(&self) -> Option<Duration> {
+        self.state.lock().departure.as_ref()?.stop_time
+    }
+
+    /// Records that the actor has returned its state, after a stop that began no earlier than `since`.
+    pub(super) fn handle_stop(&self, since: Duration) {
+        let Some(turn_since) = self.turn_since() else { return };
+        if let Some(departure) = &mut self.state.lock().departure {
+            departure.stop_time = Some(self.host.driver.now().saturating_sub(since.max(turn_since)));
+        }
+    }
+
+    /// Records that the turn has come while the actor is busy.
+    pub(super) fn miss_turn(&self, reason: StopReason) {
+        if let Some(turn @ Turn::Awaited) = self.state.lock().turn() {
+            *turn = Turn::Missed(MissedTurn { reason, since: self.host.driver.now() });
+        }
+        self.changed.notify_waiters();
+    }
+
+    /// Returns the turn that the actor has missed, if any, and makes it await another.
+    pub(super) fn take_missed_turn(&self) -> Option<MissedTurn> {
+        let mut state = self.state.lock();
+        let turn = state.turn()?;
+        let Turn::Missed(missed) = *turn else { return None };
+        *turn = Turn::Awaited;
+        drop(state);
+        self.changed.notify_waiters();
+        Some(missed)
     }
 
     /// Asks the key's actors to stop once the queue is empty.
@@ -243,18 +344,24 @@ impl Mailbox {
     /// Makes the task hand the key over once its actor has ended.
     pub(super) fn begin_leaving(&self) {
         let leaving = LeavingActor::new(&self.host, self.partition, self.token);
-        self.state.lock().departure =
-            Some(Box::new(Departure { leaving: Some(leaving), turn: None, is_dismissed: false }));
+        self.state.lock().departure = Some(Box::new(Departure {
+            leaving: Some(leaving),
+            turn: Turn::Awaited,
+            stop_time: None,
+            dismissed_at: None,
+        }));
         self.changed.notify_waiters();
     }
 
     /// Sends the waiting calls of a leaving key back, and asks its actor to stop. One that has ended needs no turn.
-    pub(super) fn begin_turn(&self, reason: StopReason, turn: Option<OwnedSemaphorePermit>) {
+    pub(super) fn begin_turn(&self, reason: StopReason, permit: Option<OwnedSemaphorePermit>) {
         self.queue.close();
-        if let Some(departure) = &mut self.state.lock().departure
-            && departure.leaving.is_some()
-        {
-            departure.turn = turn;
+        if let Some(turn) = self.state.lock().turn() {
+            let since = match turn {
+                Turn::Begun { since, .. } => *since,
+                Turn::Awaited | Turn::Missed(_) => self.host.driver.now(),
+            };
+            *turn = Turn::Begun { since, permit };
         }
         self.request_stop(reason);
     }
@@ -262,16 +369,27 @@ impl Mailbox {
     /// Gives a leaving actor only the time that it would have on a node that is cut off.
     pub(super) fn dismiss(&self) {
         if let Some(departure) = &mut self.state.lock().departure {
-            departure.is_dismissed = true;
+            departure.dismissed_at.get_or_insert(self.host.driver.now());
         }
         self.begin_turn(StopReason::MajorityLost, None);
     }
 
-    pub(super) fn is_dismissed(&self) -> bool {
-        self.state.lock().departure.as_ref().is_some_and(|departure| departure.is_dismissed)
+    /// Returns the time that a dismissed actor has to end.
+    pub(super) fn dismissal(&self) -> Option<Range<Duration>> {
+        let since = self.state.lock().departure.as_ref()?.dismissed_at?;
+        Some(since..since + self.host.release_time())
     }
 
-    /// Completes once `holds` is true, which may depend only on a start, the release and the stop request.
+    /// Returns a future that completes at the first change after this call.
+    pub(super) fn changed(&self) -> Notified<'_> {
+        self.changed.notified()
+    }
+
+    pub(super) fn notify(&self) {
+        self.changed.notify_waiters();
+    }
+
+    /// Completes once `holds` is true. It is checked at each change that [`Mailbox::changed`] reports.
     pub(super) async fn until(&self, holds: impl Fn(&Self) -> bool) {
         loop {
             // Created before the check, so that it sees every later change.
@@ -281,76 +399,5 @@ impl Mailbox {
             }
             changed.await;
         }
-    }
-}
-
-/// Why an actor is started.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Attempt {
-    First,
-    /// The previous start has failed.
-    Retry,
-    /// To learn whether it starts without the state. It gets no message.
-    Trial,
-}
-
-/// One actor: a single call of the application's function.
-pub(super) struct Run {
-    pub(super) mailbox: Arc<Mailbox>,
-    pub(super) attempt: Attempt,
-    progress: Mutex<Progress>,
-}
-
-#[derive(Default)]
-pub(super) struct Progress {
-    /// The state that the actor was started with, until it asks for its first event. A failed start leaves it for the
-    /// next.
-    pub(super) unused: Option<Inherited>,
-    /// True once it has been given a reason to stop for which its state is kept.
-    pub(super) was_asked_to_move: bool,
-    /// True once the function has returned. Its context may live on in another task.
-    has_ended: bool,
-}
-
-impl Run {
-    pub(super) fn new(mailbox: &Arc<Mailbox>, inherited: Inherited, attempt: Attempt) -> Arc<Self> {
-        let progress = Progress { unused: Some(inherited), ..Progress::default() };
-        Arc::new(Self { mailbox: mailbox.clone(), attempt, progress: Mutex::new(progress) })
-    }
-
-    pub(super) fn has_started(&self) -> bool {
-        self.progress.lock().unused.is_none()
-    }
-
-    /// Records that the actor asks for an event, which the first time means that it has started. Returns `false` if it
-    /// has ended.
-    pub(super) fn handle_poll(&self) -> bool {
-        let mut progress = self.progress.lock();
-        let has_ended = progress.has_ended;
-        let has_started = progress.unused.take().is_some();
-        drop(progress);
-        if has_started {
-            if self.attempt != Attempt::Trial {
-                self.mailbox.handle_start();
-            }
-            self.mailbox
-                .host
-                .failures
-                .lock()
-                .handle_start(self.mailbox.partition, self.attempt == Attempt::Retry);
-            self.mailbox.changed.notify_waiters();
-        }
-        !has_ended
-    }
-
-    /// Records that the actor was told to stop for another reason than idleness, so that the state which it returns is
-    /// kept.
-    pub(super) fn handle_asked_to_move(&self) {
-        self.progress.lock().was_asked_to_move = true;
-    }
-
-    /// Records that the application's function has ended, and returns how far the actor got.
-    pub(super) fn end(&self) -> Progress {
-        std::mem::replace(&mut *self.progress.lock(), Progress { has_ended: true, ..Progress::default() })
     }
 }

@@ -14,12 +14,21 @@
 //! once; a call to a key whose owner has crashed then fails after 2 s.
 //!
 //! A node moves up to 64 actors of a kind at a time. An actor's *turn* lasts from the request to stop until its successor
-//! has started, and it keeps serving before that. If it has not returned 30 s into its turn, it is cancelled, unless a
-//! drain has time left. A drain doubles the number of turns whenever it would otherwise need more than three quarters
-//! of its time, and a node that is cut off stops all actors at once.
+//! has started, and it keeps serving before that. If it has not returned 30 s after `next` has returned that request, it
+//! is cancelled, unless a drain has time left. [`Context::out_of_time`] completes shortly before that.
 //!
-//! States are encoded and decoded outside these time limits, on Tokio's blocking threads: one while that is quick,
-//! and otherwise up to 32 or one for each core.
+//! An actor that is inside a message when its turn comes has five minutes to call `next` again, and holds no turn
+//! meanwhile. It then takes a free turn, or keeps serving until the next one. With a
+//! [`hook_timeout`](ServiceConfig::hook_timeout), it keeps its turn, and has that time for both the message and the stop.
+//!
+//! A drain doubles the number of turns whenever it would otherwise need more than three quarters of its time. It adds
+//! none until 64 actors have moved or a tenth of that time has passed. An actor whose message has delayed its turn by such
+//! a tenth needs no other. While actors stop within 10 ms and their turns last under 250 ms, a drain also grows to 1,024
+//! turns. A node that is cut off stops all actors at once.
+//!
+//! States are encoded and decoded outside these time limits, on the library's own threads: for each kind of actor, one
+//! while that is quick, and otherwise up to 32 or one for each core. They never wait for Tokio's blocking pool. One task
+//! in that pool waits for them instead, which keeps the paused clock of a test from advancing meanwhile.
 //!
 //! # Splits
 //!
@@ -48,10 +57,10 @@
 //! | the failure | its effect |
 //! |---|---|
 //! | No actor of its kind has started on the node yet, or the starts of several keys have failed for 5 s with no success. They work on another node. | One key's partition moves there as a test. If the key fails there too, the partition returns, and the next test waits for 1, 4 and then 16 minutes. |
-//! | The tested key starts on the other node, or the node's first actor fails with a moved state. | The partitions of failing keys go to other nodes, with their messages. Those with running actors go one at a time, and stay once a stop has failed. The node fails its [`started`](crate::Health::started) check, and [tries again](crate::owners#failing-code) later. A partition without running actors shows nothing, so the next try follows at once. |
-//! | Two starts with a moved state fail, or one times out. | Its partition goes to another node for a minute, and the node fails `started`. |
-//! | Any other, or no node is left to try. | The waiting messages fail with [`NotStarted`](crate::actors::ActorError::NotStarted). The next one starts the actor again, and so does a timer if it has a state. |
-//! | A state fails on all nodes, or on others for a minute, and then for 10 s on the last. | That node starts the actor with `Lost` as a trial, and cancels it at its first `next`. If the trial starts and the state then fails again, the state is the cause, and is dropped. |
+//! | The tested key starts on the other node, or the node's first actor fails with a moved state. | The partitions of failing keys go to other nodes, with their messages. Those with running actors go one at a time, and stay once a stop has failed, until the failures have ceased for a minute. The node fails its [`started`](crate::Health::started) check, and [tries again](crate::owners#failing-code) later. A partition without running actors shows nothing, so the next try follows at once. |
+//! | Two starts with a moved state fail, one times out, or one fails after that on another node. | Its partition goes to another node for a minute, and the node fails `started`. |
+//! | Any other, or no node is left to try. | The waiting messages fail with [`NotStarted`](crate::actors::ActorError::NotStarted). The next one starts the actor again, and so does a timer for five minutes after a state has moved. |
+//! | A state fails on all nodes, or on others for a minute, and then repeatedly on the last. | That node starts the actor with `Lost` as a trial, and cancels it at its first `next`. If the trial starts, and the state fails again and has done so for 10 s, the state is the cause, and is dropped. If the trial fails too, the state is kept. |
 //!
 //! An actor that returns `Ok` before its first `next` has ended, and has used up its state. Its waiting messages fail
 //! with `NotStarted`.
@@ -61,7 +70,9 @@
 //! decode all states of a partition, the last one to try drops those that it cannot. Their actors start with `Lost`.
 //!
 //! A drain waits until the successor of each running actor has started, and reports the states that are dropped. It
-//! only passes on the state of a key that has already failed to start on the draining node.
+//! only passes on the state of a key that has already failed to start on the draining node. Nor does it wait for a key
+//! whose trial has failed, as that of a deleted document does: it logs the key and returns `Ok`. It does wait during an
+//! outage, when several keys fail on the new node and no actor has started there since the move.
 //!
 //! # Limits
 //!
@@ -81,7 +92,8 @@
 // Actors build on `owners`, whose claims, leases and tokens they use. `tenant` connects the two, `ownership` holds the
 // keys of one owned partition, and `directory` lists them for the next owner. `task` runs the actors of one key,
 // `mailbox` orders their calls, and `context` is the actor's end of the mailbox. `handle` is the callers' end.
-// `turns` paces a move, and `hand_over` sends the states. `ends` and `substitutes` rank a key's states after a split.
+// `run` is one actor's progress, and `limits` says when its time is up. `turns` paces a move, `threads` encodes the states,
+// and `hand_over` sends them. `ends` and `substitutes` rank a key's states after a split.
 //
 // Terms, beside those above and in `owners/mod.rs`:
 //
@@ -99,11 +111,13 @@ mod extension;
 mod hand_over;
 mod handle;
 mod key_set;
+mod limits;
 mod mailbox;
 mod ownership;
 mod program;
 mod rest;
 mod restarts;
+mod run;
 mod substitutes;
 mod task;
 mod tenant;
@@ -205,7 +219,7 @@ impl Muster {
         A: Actor,
         F: Future<Output = Result<A::State, A::Error>> + Send + 'static,
     {
-        let program = Program::new(actor);
+        let program = Program::new(&self.driver().runtime, actor);
         Services::serve(self.driver(), config.into().for_actors(), |host| ActorTenant::new(host, program))
     }
 

@@ -184,15 +184,23 @@ impl Ownership {
     }
 
     /// Returns the number of moved states that were dropped since the ownership with token `since` began. Returns
-    /// `None` while a moved state has yet to arrive, or an actor has yet to start with one.
+    /// `None` while a moved state has yet to arrive, or an actor has yet to start with one and its key is not to blame.
     pub(super) fn dropped_states(&self, since: u64) -> Option<u64> {
         // A state that arrived before `since` does not count. Otherwise a key that fails to start would fail every
         // later drain.
-        let is_unused = |mailbox: &Arc<Mailbox>| mailbox.unused_since() >= Some(since);
+        let is_unused =
+            |mailbox: &Arc<Mailbox>| mailbox.unused_since() >= Some(since) && !mailbox.is_key_blamed();
         if self.is_recovering || self.awaits_states() || self.mailboxes.values().any(is_unused) {
             return None;
         }
         Some(self.drops.since(since))
+    }
+
+    /// Returns the keys that are to blame for failing to start with a state which has arrived since `since`.
+    pub(super) fn failing_keys(&self, since: u64) -> Vec<Term> {
+        let is_failing =
+            |mailbox: &&Arc<Mailbox>| mailbox.unused_since() >= Some(since) && mailbox.is_key_blamed();
+        self.mailboxes.values().filter(is_failing).map(|mailbox| mailbox.key.clone()).collect()
     }
 
     /// Returns [`Outcome::Replied`] if the call would be admitted, and otherwise the refusal.

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
 
-use super::mailbox::Run;
+use super::run::Run;
 use super::threads::Threads;
 use super::{Actor, Context, Start};
 use crate::cache::TermError;
@@ -65,7 +66,10 @@ pub(super) struct Program {
 }
 
 impl Program {
-    pub(super) fn new<A, F>(actor: impl Fn(Context<A>, Start<A::State>) -> F + Send + Sync + 'static) -> Self
+    pub(super) fn new<A, F>(
+        runtime: &Handle,
+        actor: impl Fn(Context<A>, Start<A::State>) -> F + Send + Sync + 'static,
+    ) -> Self
     where
         A: Actor,
         F: Future<Output = Result<A::State, A::Error>> + Send + 'static,
@@ -89,13 +93,13 @@ impl Program {
                 contained(move || to_compact_msgpack(&*state))
             },
             decode_state: |bytes| Ok(Box::new(decode::<A::State>(bytes)?)),
-            threads: Threads::new(),
+            threads: Threads::new(runtime),
         }
     }
 
     pub(super) async fn encode_state(&self, value: Value) -> Result<Bytes, String> {
         let encode = self.encode_state;
-        let encoded = self.threads.run(move || encode(value)).await.map_err(|error| error.to_string())?;
+        let encoded = self.threads.run(move || encode(value)).await.ok_or("serde panicked")?;
         encoded.map(Bytes::from)
     }
 
@@ -103,7 +107,7 @@ impl Program {
     pub(super) async fn decode_state(&self, state: &Inherited) -> Result<Option<Value>, String> {
         let Some(bytes) = state.bytes().cloned() else { return Ok(None) };
         let decode = self.decode_state;
-        let decoded = self.threads.run(move || decode(&bytes)).await.map_err(|error| error.to_string())?;
+        let decoded = self.threads.run(move || decode(&bytes)).await.ok_or("serde panicked")?;
         decoded.map(Some)
     }
 

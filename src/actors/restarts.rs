@@ -3,7 +3,8 @@
 //! A moved state has worked on another node, so it first goes to the other nodes in turn. If it fails on all, the last
 //! one *examines* it with a trial start without the state, as it does for a `Service`. The state is the cause only if a
 //! start without it succeeds between two failures with it. An outage that has ended in between would let the last start
-//! succeed too.
+//! succeed too. If the trial fails as well and nothing points to an outage, the key is the cause. Its state is then kept,
+//! and no drain waits for it.
 
 use std::time::Duration;
 
@@ -13,7 +14,9 @@ use crate::runtime::timing::exponential;
 /// The range of the pause before a failed start is repeated without a call, which doubles each time.
 const MIN_DELAY: Duration = Duration::from_secs(1);
 const MAX_DELAY: Duration = Duration::from_secs(30);
-/// For how long a key's starts must have failed before its state is examined.
+/// For how long after its move a state is tried without a call.
+const RETRY_FOR: Duration = Duration::from_secs(5 * 60);
+/// For how long a key's starts must have failed before its state is dropped, or examined a second time.
 const SUSPECT_STATE_AFTER: Duration = Duration::from_secs(10);
 /// For how long a state goes from node to node. If each start hangs, the first node would otherwise be ready for it
 /// again before the last has tried.
@@ -26,6 +29,8 @@ pub(super) struct Evidence {
     pub(super) has_state: bool,
     /// True if the state had failed on other nodes for [`MAX_TOUR`] when it arrived.
     pub(super) has_toured: bool,
+    /// True if the state has come from another node on which no actor started with it.
+    pub(super) has_failed_elsewhere: bool,
     /// True if another node would take the key's partition.
     pub(super) has_stand_in: bool,
     pub(super) has_timed_out: bool,
@@ -55,31 +60,44 @@ pub(super) struct FailedStarts {
     count: u32,
     /// True once no other node was left to try the state. It then stays here, or its partition would move forever.
     has_tried_all_nodes: bool,
-    /// True once a trial without the state has started.
-    starts_without_state: bool,
+    /// Whether the latest trial without the state has started.
+    trial: Option<bool>,
 }
 
 impl FailedStarts {
     pub(super) fn new(now: Duration) -> Self {
-        Self { since: now, count: 0, has_tried_all_nodes: false, starts_without_state: false }
+        Self { since: now, count: 0, has_tried_all_nodes: false, trial: None }
     }
 
-    /// Returns the pause before the next start, unless a call comes first.
-    pub(super) fn delay(&self) -> Duration {
-        exponential(MIN_DELAY, MAX_DELAY, self.count.max(1))
+    /// Returns the pause before the next start, unless a call comes first. The state has been unused since `moved_at`.
+    pub(super) fn delay(&self, moved_at: Duration, now: Duration) -> Duration {
+        let delay = exponential(MIN_DELAY, MAX_DELAY, self.count.max(1));
+        if now + delay <= moved_at.min(self.since) + RETRY_FOR { delay } else { Duration::MAX }
+    }
+
+    pub(super) fn fails_without_state(&self) -> bool {
+        self.trial == Some(false)
     }
 
     /// Counts a failed start. Decides whether this node declines the partition, and what happens to the key's calls and
     /// state.
     pub(super) fn handle_failure(&mut self, evidence: Evidence, now: Duration) -> Verdict {
-        let Evidence { blame, has_state, has_toured, has_stand_in, has_timed_out, is_pinned } = evidence;
+        let Evidence {
+            blame,
+            has_state,
+            has_toured,
+            has_failed_elsewhere,
+            has_stand_in,
+            has_timed_out,
+            is_pinned,
+        } = evidence;
         self.count = self.count.saturating_add(1);
         if is_pinned {
             return Verdict { declines: None, next: Next::FailCalls };
         }
         let may_move_state = has_state && !has_toured && !self.has_tried_all_nodes;
         // One quick failure may be an accident, which is not worth the move of a whole partition.
-        let is_persistent = self.count > 1 || has_timed_out;
+        let is_persistent = self.count > 1 || has_timed_out || has_failed_elsewhere;
 
         let declines = match blame {
             Blame::Node if has_stand_in || has_state => Some(Blame::Node),
@@ -91,11 +109,15 @@ impl FailedStarts {
             self.has_tried_all_nodes = true;
         }
 
-        let next = if self.starts_without_state {
+        let has_lasted = self.since + SUSPECT_STATE_AFTER <= now;
+        // A partition that is declined for its state may be about to return to its first node, which then examines it.
+        let has_settled = self.count > 1 && declines != Some(Blame::Other);
+        let is_trial_due = has_lasted || (has_settled && self.trial.is_none());
+        let next = if self.trial == Some(true) && has_lasted {
             Next::DropState
         } else if has_stand_in && (blame != Blame::Other || may_move_state) {
             Next::AwaitStandIn
-        } else if has_state && self.since + SUSPECT_STATE_AFTER <= now {
+        } else if has_state && is_trial_due {
             Next::Examine
         } else {
             Next::FailCalls
@@ -103,10 +125,9 @@ impl FailedStarts {
         Verdict { declines, next }
     }
 
-    /// Records that the trial without the state has started. If the next start with the state fails, the state is
-    /// dropped.
-    pub(super) fn handle_start_without_state(&mut self) {
-        self.starts_without_state = true;
+    /// Records whether a trial without the state has started.
+    pub(super) fn handle_trial(&mut self, has_started: bool) {
+        self.trial = Some(has_started);
     }
 }
 
@@ -123,6 +144,7 @@ mod tests {
                 blame,
                 has_state: true,
                 has_toured: false,
+                has_failed_elsewhere: false,
                 has_stand_in: false,
                 has_timed_out: false,
                 is_pinned: false,

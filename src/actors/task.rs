@@ -15,13 +15,14 @@ use tokio::time::sleep;
 
 use super::Actors;
 use super::hand_over::{test_elsewhere, until_started};
-use super::mailbox::{Attempt, Mailbox, Progress, Run};
+use super::limits::time_is_up;
+use super::mailbox::Mailbox;
 use super::program::{Failure, Value};
 use super::restarts::{Evidence, FailedStarts, MAX_TOUR, Next};
+use super::run::{Attempt, Phase, Progress, Run};
 use super::tenant::ActorTenant;
 use crate::driver::accepted::Held;
 use crate::driver::member::report_panic;
-use crate::owners::deadlines::Step;
 use crate::owners::leaving::LeavingActor;
 use crate::owners::wire::{Kind, Outcome};
 use crate::owners::{Blame, Inherited};
@@ -125,11 +126,13 @@ impl Task {
             }
             (Err(failure), None) => {
                 if self.mailbox.is_leaving() {
-                    self.mailbox.host.failures.lock().handle_failed_stop();
+                    let host = &self.mailbox.host;
+                    host.failures.lock().handle_failed_stop(host.driver.now());
                 }
                 self.lose(&failure.cause);
             }
-            (Ok(value), _) if progress.was_asked_to_move => {
+            (Ok(value), _) if progress.phase == Phase::Stopping => {
+                self.mailbox.handle_stop(progress.since);
                 match self.tenant.program.encode_state(value).await {
                     Ok(bytes) => {
                         self.state = Inherited::HandedOver(bytes);
@@ -165,7 +168,7 @@ impl Task {
         let mailbox = &self.mailbox;
         let host = &mailbox.host;
         let kind = Kind::split(inherited.clone()).0;
-        let run = Run::new(mailbox, inherited, attempt);
+        let run = Run::new(mailbox, &self.tenant.turns, inherited, attempt);
         let _counted = (host.stats.actors.hold(), host.driver.extension().map(Actors::begin_actor));
         let actor = catch_future(|| self.tenant.program.start(run.clone(), kind, self.value.take()));
         let mut actor = Box::pin(CURRENT.scope(mailbox.clone(), actor));
@@ -196,8 +199,11 @@ impl Task {
         let now = host.driver.now();
         let has_state = self.state.bytes().is_some();
         // Tokens count microseconds.
-        let unused_for = self.mailbox.unused_since().map_or(0, |since| token.saturating_sub(since));
-        let has_toured = Duration::from_micros(unused_for) >= MAX_TOUR;
+        let unused_since = self.mailbox.unused_since();
+        let unused_at =
+            |clock: u64| Duration::from_micros(unused_since.map_or(0, |since| clock.saturating_sub(since)));
+        let has_toured = unused_at(*token) >= MAX_TOUR;
+        let moved_at = now.saturating_sub(unused_at(host.clock()));
         let finding = host.handle_failed_start(*partition, key.stable_hash(), has_state && !has_toured);
         if finding.begins_test {
             Actors::spawn_on(&host.driver, test_elsewhere(host.clone(), key.clone(), *partition, *token));
@@ -207,6 +213,7 @@ impl Task {
             is_pinned: finding.is_pinned,
             has_state,
             has_toured,
+            has_failed_elsewhere: !unused_at(*token).is_zero(),
             has_stand_in: host.has_stand_in(*partition),
             has_timed_out: failure.has_timed_out,
         };
@@ -226,13 +233,17 @@ impl Task {
                 return Pause::None;
             }
             Next::Examine if self.starts_without_state().await => {
-                failed_starts.handle_start_without_state();
+                failed_starts.handle_trial(true);
                 Pause::None
             }
             Next::Examine | Next::FailCalls => {
-                self.mailbox.handle_state_stays();
+                if matches!(verdict.next, Next::Examine) {
+                    failed_starts.handle_trial(false);
+                }
+                let is_outage = host.failures.lock().suspects_outage(moved_at);
+                self.mailbox.handle_state_stays(failed_starts.fails_without_state() && !is_outage);
                 queue.refuse_all(&(Outcome::NotStarted, failure.encoded));
-                Pause::UntilCall(failed_starts.delay())
+                Pause::UntilCall(failed_starts.delay(moved_at, host.driver.now()))
             }
         };
         self.failed_starts = Some(failed_starts);
@@ -294,44 +305,12 @@ impl Task {
         let Some(taker) = taker else { return self.lose("the key's owner has continued without it") };
         leaving.handle_taken(&taker);
         if turn.is_some() && self.tenant.turns.are_all_taken() {
+            let turns = self.tenant.turns.clone();
             // The state has left, so a drain must no longer count it.
             drop(self);
             drop(leaving);
             until_started(&mailbox.host, &taker.owner, &mailbox.key).await;
+            turns.handle_turn_end(&mailbox);
         }
-    }
-}
-
-/// Completes when the actor must be cancelled, with the cause.
-async fn time_is_up(run: &Run) -> &'static str {
-    let mailbox = &run.mailbox;
-    let starts_in_time = Box::pin(async {
-        tokio::select! {
-            biased;
-            () = mailbox.until(|_| run.has_started()) => true,
-            () = expired(mailbox) => false,
-        }
-    });
-    if !starts_in_time.await {
-        return "its time to start is up";
-    }
-    if run.attempt == Attempt::Trial {
-        return "its trial has ended";
-    }
-    mailbox.until(|mailbox| mailbox.is_leaving() && mailbox.stop_reason().is_some()).await;
-    Box::pin(expired(mailbox)).await;
-    "its time to stop is up"
-}
-
-/// Completes when the time is up for a start or a stop that begins now.
-async fn expired(mailbox: &Mailbox) {
-    let outlasts_dismissal = async {
-        mailbox.until(Mailbox::is_dismissed).await;
-        sleep(mailbox.host.release_time()).await;
-    };
-    tokio::select! {
-        biased;
-        () = mailbox.host.expired(Step::Hook) => {}
-        () = outlasts_dismissal => {}
     }
 }

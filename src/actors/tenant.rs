@@ -383,6 +383,10 @@ impl Tenant for ActorTenant {
         self.with_owned(partition, |owned| owned.dropped_states(since)).flatten()
     }
 
+    fn failing_keys(&self, partition: u32, since: u64) -> Vec<Term> {
+        self.with_owned(partition, |owned| owned.failing_keys(since)).unwrap_or_default()
+    }
+
     fn answer_rest(driver: &Driver) -> Answer {
         rest::answer(driver)
     }

@@ -3,16 +3,21 @@
 //! A stopping actor usually saves, and its successor loads. If all did so at once, their time limits would run out in
 //! the queue of the database. So an actor is asked to stop only in its turn, which lasts until its successor has
 //! started. Until then it keeps serving, and its partition's new owner passes its calls on to it.
+//!
+//! An actor that is *busy*, which means outside `next`, would hold its turn for as long as its message takes. So it
+//! *misses* the turn, and takes a free one when it next asks for an event. If none is free, it keeps serving and awaits
+//! another: the actors that hold the turns may be waiting for its replies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
-use super::mailbox::Mailbox;
+use super::mailbox::{Mailbox, MissedTurn};
 use super::{Actors, StopReason};
 use crate::cache::Term;
 use crate::owners::host::Host;
@@ -22,6 +27,12 @@ use crate::runtime::sync::Mutex;
 
 /// The number of turns, unless a drain needs more.
 const TURNS: usize = 64;
+/// The most turns that a drain adds although it is not behind.
+const MAX_SPARE_TURNS: usize = 15 * TURNS;
+/// A stop that takes less has saved nothing, or has not waited for the database.
+const QUICK_STOP: Duration = Duration::from_millis(10);
+/// A turn that takes less has spent its time on the links and in the scheduler, and not in a queue of loads.
+const QUICK_TURN: Duration = Duration::from_millis(250);
 /// A number of turns that limits nothing.
 const MAX_TURNS: usize = 1 << 24;
 /// The range of the interval at which a drain checks its progress, which is a 200th of its time.
@@ -37,6 +48,8 @@ pub(super) struct Precedence {
 pub(super) struct Turns {
     host: Arc<Host>,
     free: Arc<Semaphore>,
+    /// The number of turns that were quick during a drain.
+    quick: AtomicUsize,
     precedence: Arc<Semaphore>,
     /// The actors of released partitions that still run, by token and key.
     running: Mutex<BTreeMap<(u64, Term), Arc<Mailbox>>>,
@@ -47,6 +60,7 @@ impl Turns {
         let turns = Arc::new(Self {
             host: host.clone(),
             free: Arc::new(Semaphore::new(TURNS)),
+            quick: AtomicUsize::new(0),
             precedence: Arc::new(Semaphore::new(1)),
             running: Mutex::default(),
         });
@@ -86,26 +100,52 @@ impl Turns {
         precedence: Option<Precedence>,
     ) -> bool {
         let mut later = Vec::new();
+        let mut has_missed = false;
         for mailbox in actors {
             self.running.lock().insert((mailbox.token, mailbox.key.clone()), mailbox.clone());
             mailbox.begin_leaving();
             if reason == StopReason::MajorityLost || mailbox.stop_reason().is_some() {
                 mailbox.begin_turn(reason, None);
             } else if let Ok(turn) = self.free.clone().try_acquire_owned() {
-                mailbox.begin_turn(reason, Some(turn));
+                has_missed |= !self.offer(&mailbox, reason, Some(turn));
             } else {
                 later.push(mailbox);
             }
         }
         if later.is_empty() {
-            return false;
+            return has_missed;
         }
         Actors::spawn_on(&self.host.driver, self.clone().hand_out(later, reason, precedence));
         true
     }
 
+    /// Begins the turn of an actor that has missed one and now asks for an event, if a turn is free.
+    pub(super) fn handle_ready(&self, mailbox: &Mailbox) {
+        let Some(MissedTurn { reason, since }) = mailbox.take_missed_turn() else { return };
+        let turn = self.free.clone().try_acquire_owned().ok();
+        // Another message of this length could outlast the drain.
+        let is_urgent =
+            self.host.drain().is_some_and(|drain| since + tenth_of(&drain) <= self.host.driver.now());
+        if turn.is_some() || is_urgent {
+            mailbox.begin_turn(reason, turn);
+        }
+    }
+
     pub(super) fn handle_stopped(&self, mailbox: &Mailbox) {
         self.running.lock().remove(&(mailbox.token, mailbox.key.clone()));
+    }
+
+    /// Handles a turn for which others have waited. If it has put no load on a database, a drain adds another, because
+    /// only the latency of the links and of a busy scheduler would set its pace otherwise.
+    pub(super) fn handle_turn_end(&self, mailbox: &Mailbox) {
+        let Some((since, stop_time)) = mailbox.turn_since().zip(mailbox.stop_time()) else { return };
+        let is_quick = stop_time < QUICK_STOP && self.host.driver.now() < since + QUICK_TURN;
+        if is_quick
+            && self.host.drain().is_some()
+            && self.quick.fetch_add(1, Ordering::Relaxed) < MAX_SPARE_TURNS
+        {
+            self.free.add_permits(1);
+        }
     }
 
     /// Stops these actors without turns, because their states are not needed. Completes once they have stopped.
@@ -125,6 +165,37 @@ impl Turns {
         }
     }
 
+    /// Begins the actor's turn, or returns `false` if it misses it. A `hook_timeout` counts from the turn, so an actor
+    /// that has one misses none.
+    fn offer(
+        self: &Arc<Self>,
+        mailbox: &Arc<Mailbox>,
+        reason: StopReason,
+        turn: Option<OwnedSemaphorePermit>,
+    ) -> bool {
+        if !mailbox.is_busy() || self.host.config.hook_timeout.is_some() {
+            mailbox.begin_turn(reason, turn);
+            return true;
+        }
+        mailbox.miss_turn(reason);
+        Actors::spawn_on(&self.host.driver, self.clone().offer_again(mailbox.clone(), reason));
+        false
+    }
+
+    /// Offers another turn to an actor that has missed one, unless it finds a free one itself.
+    async fn offer_again(self: Arc<Self>, mailbox: Arc<Mailbox>, reason: StopReason) {
+        tokio::select! {
+            biased;
+            () = mailbox.until(|mailbox| !mailbox.has_missed_turn()) => {}
+            () = self.host.until_true(mailbox.partition, Table::is_cut_off) => {
+                mailbox.begin_turn(StopReason::MajorityLost, None);
+            }
+        }
+        if mailbox.awaits_turn() {
+            self.hand_out(vec![mailbox], reason, None).await;
+        }
+    }
+
     async fn hand_out(
         self: Arc<Self>,
         actors: Vec<Arc<Mailbox>>,
@@ -137,12 +208,15 @@ impl Turns {
                 () = self.host.until_true(mailbox.partition, Table::is_cut_off) => {
                     mailbox.begin_turn(StopReason::MajorityLost, None);
                 }
-                turn = self.free.clone().acquire_owned() => mailbox.begin_turn(reason, turn.ok()),
+                turn = self.free.clone().acquire_owned() => {
+                    self.offer(&mailbox, reason, turn.ok());
+                }
             }
         }
     }
 
-    /// Doubles the number of turns whenever a drain is behind.
+    /// Doubles the number of turns whenever a drain is behind. Its rate says nothing until the first round of turns has
+    /// ended, so it waits for that, or for a tenth of its time.
     async fn follow_drain(self: Arc<Self>) {
         let Some(drain) = self.host.drain_time().await else { return };
         let interval = (drain.end.saturating_sub(drain.start) / 200).clamp(MIN_CHECK, MAX_CHECK);
@@ -151,12 +225,19 @@ impl Turns {
         let mut turns = TURNS;
         while turns < MAX_TURNS {
             sleep(interval).await;
-            if is_behind(&drain, self.host.driver.now(), at_first, states.get()) {
+            let now = self.host.driver.now();
+            let left = states.get();
+            let may_add = left + TURNS <= at_first || drain.start + tenth_of(&drain) <= now;
+            if may_add && is_behind(&drain, now, at_first, left) {
                 self.free.add_permits(turns);
                 turns *= 2;
             }
         }
     }
+}
+
+fn tenth_of(drain: &Range<Duration>) -> Duration {
+    drain.end.saturating_sub(drain.start) / 10
 }
 
 /// Returns `true` if, at the rate so far, the actors that are `left` would not move within three quarters of the drain.

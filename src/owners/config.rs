@@ -15,7 +15,7 @@ pub struct ServiceConfig {
     pub(crate) partitions: u32,
     /// The name of the cache whose primaries own the partitions.
     pub(super) placement: Option<String>,
-    pub(super) hook_timeout: Option<Duration>,
+    pub(crate) hook_timeout: Option<Duration>,
     pub(crate) idle_timeout: Duration,
     pub(super) takeover_delay: Duration,
     pub(super) minority_grace: Duration,
@@ -57,9 +57,11 @@ impl ServiceConfig {
     }
 
     /// Sets a fixed time limit for `acquire`, for `release`, for a call that delays a release, and for an actor's start
-    /// and stop.
+    /// and stop. The limit of a stop counts from the actor's [turn](crate::actors#starting-and-stopping), so it includes
+    /// the rest of a message.
     ///
-    /// Range: 1 ms to 1 hour. By default the limit is 30 s, and [follows a drain](crate::guide::owners#slow-code).
+    /// Range: 1 ms to 1 hour. By default the limit is 30 s, and [follows a drain](crate::guide::owners#slow-code). An
+    /// actor then has another five minutes to finish its message.
     pub fn hook_timeout(self, hook_timeout: Duration) -> Self {
         Self { hook_timeout: Some(hook_timeout), ..self }
     }

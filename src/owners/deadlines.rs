@@ -7,8 +7,12 @@ use std::time::Duration;
 
 /// The limit of a step without a `hook_timeout`.
 const DEFAULT_LIMIT: Duration = Duration::from_secs(30);
+/// The limit of an actor that has yet to be told to stop.
+const MESSAGE_LIMIT: Duration = Duration::from_secs(5 * 60);
 /// The least time that a call has in a drain. An application may poll a drain with short timeouts.
 const MIN_CALL_TIME: Duration = Duration::from_secs(5);
+/// The least time from a warning to the end of a limit, unless that is more than half of the limit.
+const MIN_WARNING: Duration = Duration::from_millis(250);
 
 /// A piece of the application's code that has a time limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,11 +21,13 @@ pub(crate) enum Step {
     Hook,
     /// A running call that delays the release of its partition, and must leave time for that release.
     Call,
+    /// An actor's work on a message, or on anything else, from its turn until it is told to stop.
+    Message,
 }
 
 /// The limits that apply on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Deadlines {
+pub(crate) struct Deadlines {
     pub(super) hook_timeout: Option<Duration>,
     /// The time from the loss of the majority until other nodes may take over.
     pub(super) cut_off: Option<Range<Duration>>,
@@ -31,19 +37,41 @@ pub(super) struct Deadlines {
 
 impl Deadlines {
     /// Returns the time at which to cancel a step that began at `since`.
-    pub(super) fn end_of(&self, step: Step, since: Duration) -> Duration {
+    pub(crate) fn end_of(&self, step: Step, since: Duration) -> Duration {
         let limit = match (self.hook_timeout, &self.drain, step) {
             (Some(timeout), _, _) => since + timeout,
-            (None, None, _) => since + DEFAULT_LIMIT,
+            (None, None, Step::Hook | Step::Call) => since + DEFAULT_LIMIT,
+            (None, None, Step::Message) => since + MESSAGE_LIMIT,
+            (None, Some(drain), Step::Message) => drain.end.max(since + MESSAGE_LIMIT),
             (None, Some(drain), Step::Hook) => drain.end.max(since + DEFAULT_LIMIT),
             (None, Some(drain), Step::Call) => (drain.end - length(drain) / 5).max(since + MIN_CALL_TIME),
         };
         match (&self.cut_off, step) {
             (None, _) => limit,
-            (Some(cut_off), Step::Hook) => limit.min(cut_off.end),
+            (Some(cut_off), Step::Hook | Step::Message) => limit.min(cut_off.end),
             (Some(cut_off), Step::Call) => limit.min(cut_off.start + length(cut_off) / 2),
         }
     }
+
+    /// Returns the time at which to warn a step that began at `since` of its end.
+    pub(crate) fn warning_of(&self, step: Step, since: Duration) -> Duration {
+        let end = self.end_of(step, since);
+        match &self.cut_off {
+            Some(cut_off) if cut_off.end == end => shortly_before(cut_off),
+            Some(_) | None => shortly_before(&(since..end)),
+        }
+    }
+
+    /// Returns the time at which to warn of a drain's timeout, unless that has passed. A shutdown usually follows it.
+    pub(crate) fn warning_of_drain(&self, now: Duration) -> Option<Duration> {
+        self.drain.as_ref().filter(|drain| now < drain.end).map(shortly_before)
+    }
+}
+
+/// Returns the time at which a tenth of `time` is left, or [`MIN_WARNING`] if that is more.
+pub(crate) fn shortly_before(time: &Range<Duration>) -> Duration {
+    let length = length(time);
+    time.end - (length / 10).max(MIN_WARNING).min(length / 2)
 }
 
 fn length(range: &Range<Duration>) -> Duration {

@@ -6,7 +6,8 @@
 //!
 //! The start of an actor can also fail because of its key, so the node is blamed only after a [test](super::suspicion).
 //! Its running actors may be unable to save. Their partitions therefore leave one at a time, and once a stop has failed,
-//! the rest are *pinned* here.
+//! the rest are *pinned* here. One start does not show that the outage is over, because it may not need the store. So
+//! they stay pinned until an actor starts a minute after a stop, or the starts of several keys in a row, last failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,6 +21,8 @@ const MAX_BACK_OFF: Duration = Duration::from_secs(60);
 /// For how long a partition is declined after an actor could not start with its state. All other nodes try it
 /// meanwhile.
 const STATE_DECLINED_FOR: Duration = Duration::from_secs(60);
+/// The time from the last sign of an outage until a start unpins the partitions.
+const PINNED_FOR: Duration = Duration::from_secs(60);
 
 /// The likely cause of an actor's failed start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,8 +71,8 @@ pub(crate) struct Failures {
     running: BTreeSet<u32>,
     /// Those of them that will be declined, one after another.
     queued: BTreeSet<u32>,
-    /// True if an actor has failed to stop since the starts began to fail.
-    has_failed_stop: bool,
+    /// Once an actor has failed to stop, the time of the latest sign of an outage.
+    pinned_since: Option<Duration>,
     /// The partitions that are declined because an actor could not start with its inherited state, each with the time
     /// at which that ends. The start of another key does not end it.
     declined_states: BTreeMap<u32, Duration>,
@@ -85,6 +88,11 @@ impl Failures {
     /// Returns `true` if the latest start of an actor has failed.
     pub(super) fn fails_starts(&self) -> bool {
         self.suspicion.fails_starts()
+    }
+
+    /// See [`Suspicion::suspects_outage`].
+    pub(crate) fn suspects_outage(&self, since: Duration) -> bool {
+        self.suspicion.suspects_outage(since)
     }
 
     /// Returns the partition that moves only for a test, which does not count against this node.
@@ -130,7 +138,10 @@ impl Failures {
     pub(super) fn handle_failed_start(&mut self, start: FailedStart, now: Duration) -> Finding {
         let FailedStart { partition, key_hash, has_state, others_work } = start;
         self.suspicion.handle_failed_start(key_hash, now);
-        let is_pinned = self.has_failed_stop && self.running.contains(&partition);
+        if self.suspicion.fails_several_keys() {
+            self.pinned_since = self.pinned_since.and(Some(now));
+        }
+        let is_pinned = self.pinned_since.is_some() && self.running.contains(&partition);
         let was_blamed = !self.declined.is_empty();
         let is_blamed = if self.suspicion.has_started_actor() {
             was_blamed && others_work
@@ -157,8 +168,8 @@ impl Failures {
     }
 
     /// Records that an actor has lost its state in a move.
-    pub(crate) fn handle_failed_stop(&mut self) {
-        self.has_failed_stop = self.fails_starts();
+    pub(crate) fn handle_failed_stop(&mut self, now: Duration) {
+        self.pinned_since = Some(now);
         self.queued.clear();
     }
 
@@ -178,10 +189,10 @@ impl Failures {
     }
 
     /// Records the start of an actor. If it `has_failed_before` with the same state, an outage has ended.
-    pub(crate) fn handle_start(&mut self, partition: u32, has_failed_before: bool) {
-        self.suspicion.handle_start();
+    pub(crate) fn handle_start(&mut self, partition: u32, has_failed_before: bool, now: Duration) {
+        self.suspicion.handle_start(now);
         self.running.insert(partition);
-        self.has_failed_stop = false;
+        self.pinned_since = self.pinned_since.filter(|since| now < *since + PINNED_FOR);
         if has_failed_before {
             self.declined_states.clear();
         }
@@ -243,11 +254,25 @@ mod tests {
     fn a_state_is_declined_for_a_minute_from_its_first_failure() {
         let mut failures = Failures::default();
         failures.decline_for_state(3, Duration::ZERO);
-        failures.handle_start(3, false);
+        failures.handle_start(3, false, Duration::ZERO);
         failures.decline_for_state(3, STATE_DECLINED_FOR / 2);
         failures.handle_timeout(STATE_DECLINED_FOR / 2);
         assert_eq!(failures.declined(), [3].into());
         failures.handle_timeout(STATE_DECLINED_FOR);
         assert_eq!(failures.declined(), [].into());
+    }
+
+    #[test]
+    fn a_failed_stop_pins_until_a_start_a_minute_after_the_last_failure() {
+        let at = Duration::from_secs;
+        let start = |key_hash| FailedStart { partition: 3, key_hash, has_state: false, others_work: true };
+        let mut failures = Failures::default();
+        failures.handle_failed_stop(at(0));
+        let pinned = [50, 100, 160].map(|seconds| {
+            failures.handle_start(3, false, at(seconds));
+            failures.handle_failed_start(start(1), at(seconds));
+            failures.handle_failed_start(start(2), at(seconds)).is_pinned
+        });
+        assert_eq!(pinned, [true, true, false]);
     }
 }

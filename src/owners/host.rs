@@ -19,7 +19,7 @@ use super::rules::Mutation;
 use super::stats::Stats;
 use super::table::{Release, Table};
 use super::tenant::Tenant;
-use super::wire::{Answer, Control, Grant, Receipt};
+use super::wire::{Answer, Control, Grant, KEYS_PER_RECEIPT, Receipt};
 use super::{Inherited, ServiceConfig, renewal};
 use crate::cache::PartitionId;
 use crate::cache::driver::HostedCache;
@@ -28,6 +28,7 @@ use crate::driver::gather::gather;
 use crate::requests::wire::{decode, encode};
 use crate::requests::{self, Request, RequestError};
 use crate::runtime::sync::Mutex;
+use crate::runtime::timing::FOREVER;
 use crate::types::{NodeId, Peer};
 use crate::wire::capabilities::Capability;
 
@@ -225,6 +226,11 @@ impl Host {
         self.until(partition, |table| table.must_release(partition)).await
     }
 
+    /// Returns the time from the start to the timeout of the drain that ends last, if one has begun.
+    pub(crate) fn drain(&self) -> Option<Range<Duration>> {
+        self.deadlines.borrow().drain.clone()
+    }
+
     /// Completes when a drain begins, with the time from its start to its timeout.
     pub(crate) async fn drain_time(&self) -> Option<Range<Duration>> {
         let mut deadlines = self.deadlines.subscribe();
@@ -235,10 +241,16 @@ impl Host {
     /// can move that time.
     pub(crate) async fn expired(&self, step: Step) {
         let since = self.driver.now();
+        self.until_deadline(|deadlines| Some(deadlines.end_of(step, since))).await;
+    }
+
+    /// Completes at the time that `time` returns. It is called again whenever the limits change.
+    pub(crate) async fn until_deadline(&self, time: impl Fn(&Deadlines) -> Option<Duration>) {
         let mut deadlines = self.deadlines.subscribe();
         loop {
-            let end = deadlines.borrow_and_update().end_of(step, since);
-            if timeout(end.saturating_sub(self.driver.now()), deadlines.changed()).await.is_err() {
+            let end = time(&deadlines.borrow_and_update());
+            let left = end.map_or(FOREVER, |end| end.saturating_sub(self.driver.now()));
+            if timeout(left, deadlines.changed()).await.is_err() {
                 return;
             }
         }
@@ -446,7 +458,7 @@ impl Host {
             Control::Rest => T::answer_rest(&self.driver),
             Control::Receipt { partition, since } => {
                 let receipt = tenant.upgrade().and_then(|tenant| self.receipt(&*tenant, partition, since));
-                receipt.map_or(Answer::Refused, Answer::Receipt)
+                return receipt.unwrap_or_else(refused);
             }
         };
         encode(&answer, b"")
@@ -477,13 +489,15 @@ impl Host {
     }
 
     /// Returns the receipt for the states that the ownership with token `since` was given, once this node owns the
-    /// partition and the application's code has accepted them.
-    fn receipt(&self, tenant: &impl Tenant, partition: u32, since: u64) -> Option<Receipt> {
+    /// partition and the application's code has accepted them. The [failing keys](Tenant::failing_keys) follow it.
+    fn receipt(&self, tenant: &impl Tenant, partition: u32, since: u64) -> Option<Bytes> {
         let dropped = tenant.dropped_states(partition, since)?;
+        let mut keys = tenant.failing_keys(partition, since);
+        keys.truncate(KEYS_PER_RECEIPT);
         // Read last. The origin is the token at which the state last lost changes. If another ownership has begun
         // meanwhile, its origin can only show more losses.
         let origin = self.table.lock().owned_origin(partition)?;
-        Some(Receipt { origin, dropped })
+        Some(encode(&Answer::Receipt(Receipt { origin, dropped }), &encode(&keys, b"")))
     }
 
     /// Passes a claimant's new grant to the table. Counts a loss if the table then drops a state that no later owner

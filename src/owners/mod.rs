@@ -40,12 +40,13 @@
 //! | `acquire` | 30 s | as a call, once the partition must move | as a call | the same state |
 //! | a call, once its partition must move | 30 s | until four fifths of the drain's timeout have passed, and at least 5 s | half of the time that is left | [`Partial`](crate::owners::Inherited::Partial) |
 //! | `release`, or the start or stop of an actor | 30 s | until the drain's timeout, if that is later | until the others may take over: 1 to 4 s | [`Lost`](crate::owners::Inherited::Lost), except after a start |
+//! | an actor's message, once its [turn](crate::actors#starting-and-stopping) has come | 5 minutes | as a stop | as a stop | `Lost` |
 //!
-//! [`hook_timeout`](crate::owners::ServiceConfig::hook_timeout) replaces the first two columns with one fixed limit. A
-//! higher `takeover_delay` gives a node that is cut off more time. Such a node cannot tell whether the others have taken
-//! over, so code that ran longer could overwrite its successor's work.
+//! [`hook_timeout`](crate::owners::ServiceConfig::hook_timeout) replaces the first two columns with one fixed limit,
+//! which an actor's message and stop share. A higher `takeover_delay` gives a node that is cut off more time. Such a node
+//! cannot tell whether the others have taken over, so code that ran longer could overwrite its successor's work.
 //!
-//! A drain waits until another node has acquired each state, or has started its actor. It fails with
+//! A drain waits until another node has acquired each state, or has [started](crate::actors#failing-code) its actor. It fails with
 //! [`lost_states`](crate::DrainTimeout::lost_states) if a state is lost before that. If its time is up first, its error
 //! names the service, and the other nodes keep the states that they have.
 //!

@@ -11,7 +11,9 @@ use tokio::time::sleep;
 
 use super::host::Host;
 use super::wire::{Answer, Control};
+use crate::cache::Term;
 use crate::runtime::timing::exponential;
+use crate::types::Peer;
 
 /// The range of the pause before each question, which doubles each time.
 const MIN_PAUSE: Duration = Duration::from_millis(2);
@@ -39,8 +41,9 @@ async fn ask_owner(host: &Host, partition: u32) -> bool {
     let gives_receipts = !host.roster.lock().runs_0_1_2(&owner);
     if gives_receipts {
         let question = Control::Receipt { partition, since: handed.since() };
-        let (Answer::Receipt(receipt), _) = host.ask(&owner, &question).await else { return false };
+        let (Answer::Receipt(receipt), keys) = host.ask(&owner, &question).await else { return false };
         report_losses(host, partition, handed.lost_by(receipt));
+        report_failing_keys(host, &owner, &keys);
     }
     // After the report, because this may end a drain.
     host.table.lock().handle_receipt(partition, handed);
@@ -52,5 +55,12 @@ fn report_losses(host: &Host, partition: u32, states: usize) {
         let service = host.config.name.text.as_str();
         tracing::error!(service, partition, states, "states that this node has handed over are lost");
         host.handle_losses(states);
+    }
+}
+
+fn report_failing_keys(host: &Host, owner: &Peer, encoded: &[u8]) {
+    let service = host.config.name.text.as_str();
+    for key in postcard::from_bytes::<Vec<Term>>(encoded).unwrap_or_default() {
+        tracing::warn!(service, %owner, ?key, "an actor that this node has handed over does not start; its state is kept");
     }
 }

@@ -36,7 +36,8 @@ enum Test {
 /// Methods are getters and inputs.
 #[derive(Debug, Default)]
 pub(super) struct Suspicion {
-    has_started_actor: bool,
+    /// When an actor last started on this node.
+    last_start: Option<Duration>,
     streak: Streak,
     test: Option<Test>,
     back_off: Duration,
@@ -45,12 +46,21 @@ pub(super) struct Suspicion {
 // Getters.
 impl Suspicion {
     pub(super) fn has_started_actor(&self) -> bool {
-        self.has_started_actor
+        self.last_start.is_some()
     }
 
     /// Returns `true` if the latest start of an actor has failed.
     pub(super) fn fails_starts(&self) -> bool {
         self.streak != Streak::None
+    }
+
+    pub(super) fn fails_several_keys(&self) -> bool {
+        matches!(self.streak, Streak::SeveralKeys { .. })
+    }
+
+    /// Returns `true` if several keys fail to start, and no actor has started at `since` or later.
+    pub(super) fn suspects_outage(&self, since: Duration) -> bool {
+        self.fails_several_keys() && self.last_start < Some(since)
     }
 
     /// Returns the partition that must be on another node for a test.
@@ -75,15 +85,15 @@ impl Suspicion {
 
     pub(super) fn is_test_due(&self, now: Duration) -> bool {
         let has_lasted = matches!(self.streak, Streak::SeveralKeys { since } if since + SUSPECT_AFTER <= now);
-        (has_lasted || !self.has_started_actor) && self.tested(now).is_none()
+        (has_lasted || !self.has_started_actor()) && self.tested(now).is_none()
     }
 }
 
 // Inputs.
 impl Suspicion {
-    pub(super) fn handle_start(&mut self) {
+    pub(super) fn handle_start(&mut self, now: Duration) {
         self.streak = Streak::None;
-        self.has_started_actor = true;
+        self.last_start = Some(now);
     }
 
     pub(super) fn handle_failed_start(&mut self, key_hash: u64, now: Duration) {

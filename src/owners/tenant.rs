@@ -57,8 +57,14 @@ pub(crate) trait Tenant: Send + Sync + 'static {
     /// began.
     ///
     /// A former owner asks for this before its drain ends. Returns `None` unless this node owns the partition, and the
-    /// application's code has accepted all its other states.
+    /// application's code has accepted all its other states, except those of the [failing keys](Tenant::failing_keys).
     fn dropped_states(&self, partition: u32, since: u64) -> Option<u64>;
+
+    /// Returns the keys whose states have arrived since that ownership began, and which start neither with nor without
+    /// them, through no fault of this node.
+    fn failing_keys(&self, _partition: u32, _since: u64) -> Vec<Term> {
+        Vec::new()
+    }
 
     /// Returns `true` if this node owns the partition, and no state is on its way to the application's code.
     fn runs(&self, partition: u32) -> bool;

@@ -17,6 +17,8 @@ use crate::types::{Incarnation, NodeId, Peer};
 pub(super) const MAX_KEY_LEN: usize = 4096;
 /// The size of the chunks of a state. Every transport that can carry a cache has room for one.
 pub(crate) const CHUNK_LEN: usize = 512 << 10;
+/// The most keys that follow a receipt. A key has up to 4 KiB.
+pub(super) const KEYS_PER_RECEIPT: usize = 32;
 /// The number of partitions in one [`Control::Reports`], which keeps it below [`CHUNK_LEN`].
 pub(super) const REPORTS_PER_MESSAGE: usize = 512;
 /// The same for the actors in one [`Control::Dismiss`].
@@ -234,6 +236,8 @@ pub(crate) enum Answer {
     AtRest {
         begun: u64,
     },
+    /// A `Vec<Term>` follows, with keys whose states are kept although they do not start. Releases before 0.1.5 neither
+    /// write nor read it.
     Receipt(Receipt),
     Started(bool),
     Renewed(Renewal),

@@ -1,9 +1,11 @@
-//! Actors in virtual time: their life cycle and errors.
+//! Actors: their life cycle and errors.
 
+pub(crate) mod busy;
 mod closing;
 mod failing_nodes;
 mod moves;
 mod newcomers;
+mod real_time;
 mod scale;
 
 use std::collections::BTreeMap;
@@ -20,6 +22,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use self::busy::BusyApplication;
 use crate::support::{metric, start};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -32,8 +32,10 @@ async fn each_actor_moves_by_itself_and_may_call_others_as_it_stops() {
 #[tokio::test(start_paused = true)]
 async fn no_message_overtakes_those_that_a_move_sends_back() {
     // Only the one of these callers that does not become the owner hears of the move before the refusals.
-    for nth_other in 0..2 {
-        let mut world = World::new(config(1), &["a", "b", "c"]).await;
+    // With a `hook_timeout`, the move sends the messages back while the actor is inside one.
+    let configs = [config(1), config(1).hook_timeout(LIMIT)];
+    for (config, nth_other) in configs.iter().flat_map(|config| [(config, 0), (config, 1)]) {
+        let mut world = World::new(config.clone(), &["a", "b", "c"]).await;
         list(&world.node("a"), "room").call(Command::Get).await.unwrap();
         let owner = world.place_of("room");
         let caller = *world.nodes.keys().filter(|name| **name != owner).nth(nth_other).unwrap();
@@ -55,6 +57,7 @@ async fn no_message_overtakes_those_that_a_move_sends_back() {
 async fn messages_keep_their_order_through_a_rollout() {
     let mut world = World::new(config(2), &["a"]).await;
     let gateway = start(&world.network, "gateway").await;
+    let _application = BusyApplication::in_virtual_time();
     let write = async |key: &str| {
         let room = list(&gateway, key);
         for number in (0..180).step_by(3) {

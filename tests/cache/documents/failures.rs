@@ -3,6 +3,7 @@
 use muster_router::cache::PartitionId;
 
 use super::*;
+use crate::owners::load::Logged;
 
 const KEYS: i64 = 300;
 
@@ -50,11 +51,12 @@ async fn deleted_documents_fail_only_their_own_calls() {
     }
 }
 
-// Catches: failed starts that move the running actors of a node on which they cannot save.
+// Catches: failed starts that move the running actors of a node on which they cannot save, and a start without the
+// database that passes for the end of the outage.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_node_without_its_database_moves_nothing_after_a_failed_stop() {
-    for must_save in [true, false] {
+    for (must_save, opens_drafts) in [(true, false), (true, true), (false, false)] {
         let cluster = Cluster::new(KEYS).await;
         let a = cluster.node("a");
         cluster.database.lock().must_save = must_save;
@@ -63,15 +65,71 @@ async fn a_node_without_its_database_moves_nothing_after_a_failed_stop() {
         for key in KEYS..KEYS + 400 {
             let new = document(&a, key);
             tokio::spawn(async move { new.call(Command::Read).await });
+            if opens_drafts && key == KEYS + 160 {
+                call_all(&a, DRAFTS, Command::Read).await;
+            }
             sleep(SECOND / 20).await;
         }
-        assert!(!cluster.node("c").health().started.ok);
+        assert!(opens_drafts || !cluster.node("c").health().started.ok);
         cluster.database.lock().unreachable_from.clear();
         sleep(70 * SECOND).await;
         assert!(cluster.node("c").health().started.ok);
         cluster.edits(KEYS).await;
         let lost = (0..KEYS).filter(|key| cluster.starts(*key).contains(&Start::Lost));
-        assert_eq!(partitions_of(lost), usize::from(must_save));
+        assert_eq!(partitions_of(lost), usize::from(must_save), "{opens_drafts}");
+    }
+}
+
+// Catches: a drain that waits for a key which starts nowhere, and a timer that restarts that key for good.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_deleted_document_fails_no_drain_and_comes_to_rest() {
+    let log = Logged::default();
+    let writer = log.clone();
+    let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
+    let _logging = tracing::subscriber::set_default(subscriber);
+    let cluster = Cluster::new(KEYS).await;
+    let application = BusyApplication::in_virtual_time();
+    let key = cluster.keys_on("c")[0];
+    cluster.database.lock().deleted.insert(key);
+    let began = Instant::now();
+    cluster.node("c").graceful_shutdown(20 * SECOND).await.unwrap();
+    assert!(began.elapsed() < 4 * SECOND, "{:?}", began.elapsed());
+    drop(application);
+    let text = String::from_utf8(log.0.lock().clone()).unwrap();
+    assert!(text.lines().any(|line| line.contains("handed over") && line.contains(&format!("key={key}"))));
+
+    sleep(300 * SECOND).await;
+    let starts = cluster.starts(key).len();
+    sleep(100 * SECOND).await;
+    assert_eq!(cluster.starts(key).len(), starts);
+    let error = document(&cluster.node("a"), key).call(Command::Read).await;
+    assert!(matches!(error, Err(ActorError::NotStarted { error: Some(_), .. })), "{error:?}");
+    cluster.database.lock().deleted.clear();
+    assert_eq!(cluster.edits(KEYS).await, [(1, KEYS)].into());
+}
+
+// Catches: a drain that takes several such keys for an outage, or waits while they linger on one node after another.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn deleted_documents_fail_no_drain_in_any_cluster() {
+    for (keys, deleted, more_nodes) in
+        [(KEYS, 5, &[][..]), (1, 1, &[]), (KEYS, 1, &["d", "e", "f", "g", "h"])]
+    {
+        let mut cluster = Cluster::new(0).await;
+        for name in more_nodes {
+            cluster.join(name).await;
+        }
+        sleep(2 * SECOND).await;
+        call_all(&cluster.node("a"), 0..keys, Command::Edit).await;
+        let _application = BusyApplication::in_virtual_time();
+        let owner = cluster.database.lock().starts[&0][0].0;
+        let doomed = cluster.keys_on(owner).into_iter().take(deleted);
+        cluster.database.lock().deleted.extend(doomed);
+        let began = Instant::now();
+        cluster.node(owner).graceful_shutdown(20 * SECOND).await.unwrap();
+        println!("{deleted} of {keys}: {:?}", began.elapsed());
+        assert!(began.elapsed() < 6 * SECOND, "{deleted} of {keys}: {:?}", began.elapsed());
     }
 }
 
@@ -91,6 +149,7 @@ async fn a_release_that_cannot_decode_the_states_never_passes_started() {
     for save_time in [3 * SECOND / 2, Duration::ZERO] {
         let cluster = Cluster::new(KEYS).await;
         cluster.database.lock().save_time = save_time;
+        let _application = BusyApplication::in_virtual_time();
         let new = cluster.builder("d").start().await.unwrap();
         let _serving = new.serve_actors("documents", async |_: Context<Incompatible>, _| Ok(true)).unwrap();
         let began = Instant::now();

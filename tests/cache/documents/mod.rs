@@ -4,6 +4,8 @@ mod bystanders;
 #[path = "../../support/counting.rs"]
 mod counting;
 mod failures;
+mod jobs;
+mod out_of_time;
 mod outages;
 mod pace;
 mod serde_code;
@@ -24,11 +26,15 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use crate::actors::busy::BusyApplication;
+
 const SECOND: Duration = Duration::from_secs(1);
 const MILLI: Duration = Duration::from_millis(1);
 const NODES: [&str; 3] = ["a", "b", "c"];
 /// The documents with these keys do not load.
 const DELETED: Range<i64> = -20..0;
+/// The documents with these keys start without the database.
+const DRAFTS: Range<i64> = -100..-20;
 
 /// An actor that replies with the number of its edits.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -55,6 +61,8 @@ enum Command {
     Close,
     Expire,
     Hang,
+    /// Is an `Edit` that takes this time.
+    Work(Duration),
     /// Is answered after the next `Edit`.
     Poll,
     /// Is answered by another task, after this time.
@@ -70,6 +78,10 @@ struct Database {
     unreachable_from: BTreeSet<&'static str>,
     /// True if a failed save makes a stopping actor fail.
     must_save: bool,
+    /// True if a stopping actor waits for its save until it is cancelled.
+    ignores_time: bool,
+    /// The keys that no longer load, beside those in [`DELETED`].
+    deleted: BTreeSet<i64>,
     /// The key whose load never ends.
     hung: Option<i64>,
     /// True if nothing is stored, so that a document has only its actor's state.
@@ -98,11 +110,14 @@ impl Pool {
     }
 
     async fn load(&self, key: i64) -> Result<Document, String> {
+        if DRAFTS.contains(&key) {
+            return Ok(Document::default());
+        }
         self.query(|database| database.load_time).await?;
         if self.database.lock().hung == Some(key) {
             return std::future::pending().await;
         }
-        if DELETED.contains(&key) {
+        if DELETED.contains(&key) || self.database.lock().deleted.contains(&key) {
             return Err("no such document".into());
         }
         Ok(self.database.lock().rows.get(&key).copied().unwrap_or_default())
@@ -159,6 +174,10 @@ impl Pool {
                 Command::Save => self.save(key, &mut document).await?,
                 Command::Expire => document.is_expired = true,
                 Command::Hang => std::future::pending().await,
+                Command::Work(time) => {
+                    sleep(time).await;
+                    document.edits += 1;
+                }
                 Command::Poll => {
                     polls.push(reply);
                     continue;
@@ -176,16 +195,11 @@ impl Pool {
                 return Ok(document);
             }
         }
-        let is_cut_off = async {
-            while !matches!(context.next().await, Event::Stop(StopReason::MajorityLost)) {
-                sleep(SECOND / 4).await;
-            }
-            sleep(SECOND / 2).await;
-        };
+        let ignores_time = self.database.lock().ignores_time;
         let saved = tokio::select! {
             biased;
             saved = self.save(key, &mut document) => saved,
-            () = is_cut_off => Err("cut off".into()),
+            () = context.out_of_time(), if !ignores_time => Err("out of time".into()),
         };
         if self.database.lock().must_save {
             saved?;
@@ -227,6 +241,8 @@ struct Cluster {
     config: ServiceConfig,
     database: Arc<Mutex<Database>>,
     min_nodes: usize,
+    /// The size of each new node's pool.
+    connections: usize,
     nodes: BTreeMap<&'static str, (Muster, Serving)>,
 }
 
@@ -240,7 +256,7 @@ impl Cluster {
         let network = Network::with_seed(1);
         network.rule("*", "*", Fault::Delay(MILLI..2 * MILLI));
         let database = Arc::new(Mutex::new(Database { is_unused: true, ..Database::default() }));
-        Self { network, config, database, min_nodes: 1, nodes: BTreeMap::new() }
+        Self { network, config, database, min_nodes: 1, connections: 10, nodes: BTreeMap::new() }
     }
 
     async fn with(adjust: impl FnOnce(ServiceConfig) -> ServiceConfig, keys: i64) -> Self {
@@ -259,7 +275,8 @@ impl Cluster {
 
     async fn join(&mut self, node: &'static str) -> Muster {
         let muster = self.builder(node).start().await.unwrap();
-        let pool = Pool { node, database: self.database.clone(), connections: Arc::new(Semaphore::new(10)) };
+        let connections = Arc::new(Semaphore::new(self.connections));
+        let pool = Pool { node, database: self.database.clone(), connections };
         let run = move |context, start| pool.clone().run(context, start);
         let serving = muster.serve_actors(self.config.clone(), run).unwrap();
         self.nodes.insert(node, (muster.clone(), serving));

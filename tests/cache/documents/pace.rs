@@ -1,5 +1,6 @@
 //! Moves of more actors than the database can save within their time limit.
 
+use super::jobs::with_successor;
 use super::*;
 
 /// A node needs 167 s to save all its documents.
@@ -35,6 +36,7 @@ async fn a_join_goes_at_the_pace_of_the_database() {
         let mut cluster = Cluster::with(|config| config.partitions(partitions), KEYS).await;
         cluster.database.lock().save_time = SAVE_TIME;
         cluster.database.lock().load_time = load_time;
+        let _application = BusyApplication::in_virtual_time();
         let d = cluster.join("d").await;
         let (longest, edited) = edit_until(&cluster.node("a"), KEYS, || d.health().started.ok).await;
         assert_eq!(cluster.edits(KEYS).await, [(1, KEYS - edited), (4, edited)].into());
@@ -103,8 +105,72 @@ async fn serve_unpooled(
 async fn a_drain_stops_as_many_actors_as_its_time_requires() {
     let cluster = Cluster::new(0).await;
     let (reasons, _guards) = serve_unpooled(&cluster, 17 * SECOND).await;
+    let _application = BusyApplication::in_virtual_time();
     cluster.node("c").graceful_shutdown(20 * SECOND).await.unwrap();
     assert!(reasons.lock().len() > 400);
+}
+
+/// Shuts a node with about 1,000 documents down within 20 s. Returns the longest wait of a call to one meanwhile.
+async fn longest_wait_in_drain(connections: usize, save_time: Duration, load_time: Duration) -> Duration {
+    const KEYS: i64 = 2000;
+    let mut cluster = Cluster { connections, ..Cluster::empty(ServiceConfig::new("documents")) };
+    let a = cluster.join("a").await;
+    let b = cluster.join("b").await;
+    sleep(2 * SECOND).await;
+    call_all(&a, 0..KEYS, Command::Edit).await;
+    cluster.database.lock().save_time = save_time;
+    cluster.database.lock().load_time = load_time;
+    let _application = BusyApplication::in_virtual_time();
+    let moving = cluster.keys_on("b");
+    let mut calls = JoinSet::new();
+    let call = async {
+        for key in moving.iter().copied().cycle() {
+            let a = a.clone();
+            calls.spawn(async move { time_of(&a, key, Command::Read).await });
+            sleep(5 * MILLI).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        drained = b.graceful_shutdown(20 * SECOND) => drop(drained.unwrap()),
+        () = call => {}
+    }
+    assert_eq!(cluster.edits(KEYS).await, [(1, KEYS)].into());
+    calls.join_all().await.into_iter().max().unwrap()
+}
+
+// Catches: a drain that adds turns before the first saves or loads can have ended.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_drain_with_time_to_spare_adds_no_turns() {
+    for (save_time, load_time) in [(200 * MILLI, Duration::ZERO), (Duration::ZERO, 200 * MILLI)] {
+        let longest = longest_wait_in_drain(20, save_time, load_time).await;
+        println!("{longest:?}");
+        assert!(longest < 1600 * MILLI, "{longest:?}");
+    }
+}
+
+// Catches: a drain whose pace is set by round trips although its actors save nothing, and more turns for those that save.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_drain_adds_turns_for_actors_that_stop_at_once() {
+    for (save_time, expected) in [(Duration::ZERO, SECOND..3 * SECOND), (15 * MILLI, 3 * SECOND..9 * SECOND)]
+    {
+        let (cluster, _, (owner, _serving)) = with_successor(ServiceConfig::new("documents"), 1500).await;
+        cluster.database.lock().save_time = save_time;
+        cluster.network.rule("*", "*", Fault::Delay(35 * MILLI..36 * MILLI));
+        let began = Instant::now();
+        owner.graceful_shutdown(60 * SECOND).await.unwrap();
+        assert!(expected.contains(&began.elapsed()), "{save_time:?}: {:?}", began.elapsed());
+    }
+}
+
+// Catches: a drain that waits for a round of turns which takes most of its time.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_drain_adds_turns_before_slow_saves_have_ended() {
+    let longest = longest_wait_in_drain(2000, 12 * SECOND, Duration::ZERO).await;
+    assert!(longest < 13 * SECOND, "{longest:?}");
 }
 
 // Catches: actors that still wait for their turns when the majority takes over.
@@ -125,7 +191,8 @@ async fn a_node_that_is_cut_off_stops_all_its_actors_at_once() {
 // Catches: a call that is passed on to the actor which has just sent it back, and is taken for a duplicate there.
 #[tokio::test(start_paused = true)]
 async fn a_call_that_a_turn_sends_back_reaches_the_successor() {
-    let mut cluster = Cluster::with(|config| config.partitions(1), 70).await;
+    // With a `hook_timeout`, the turn begins while the actor is inside a message.
+    let mut cluster = Cluster::with(|config| config.partitions(1).hook_timeout(30 * SECOND), 70).await;
     let owner = NODES.into_iter().find(|name| !cluster.keys_on(name).is_empty()).unwrap();
     let (node, guard) = cluster.nodes.remove(owner).unwrap();
     cluster.database.lock().save_time = SECOND / 4;

@@ -71,6 +71,32 @@ async fn a_state_is_encoded_and_decoded_once_and_off_the_runtime() {
     assert_eq!(THREADS.lock().len(), 2);
 }
 
+// Catches: a paused clock that runs on while a state is encoded, and serde code that cannot use Tokio.
+#[tokio::test(start_paused = true)]
+async fn slow_serde_code_holds_a_paused_clock_and_can_use_the_runtime() {
+    #[derive(Clone, Serialize, Deserialize)]
+    #[serde(from = "u8", into = "u8")]
+    struct Slow;
+
+    impl From<u8> for Slow {
+        fn from(_: u8) -> Self {
+            tokio::spawn(async {});
+            Self
+        }
+    }
+
+    impl From<Slow> for u8 {
+        fn from(_: Slow) -> Self {
+            let began = Instant::now();
+            thread::sleep(SECOND / 5);
+            assert_eq!(began.elapsed(), Duration::ZERO);
+            0
+        }
+    }
+
+    moved(Slow).await;
+}
+
 // Catches: a compact form of `Vec<u8>` that the type cannot read, or reads as another value.
 #[tokio::test(start_paused = true)]
 async fn bytes_arrive_unchanged_in_types_that_serde_buffers() {

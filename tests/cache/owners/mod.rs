@@ -3,7 +3,7 @@
 mod hooks;
 mod leases;
 mod links;
-mod load;
+pub(crate) mod load;
 mod new_voters;
 mod refusals;
 mod renewals;

@@ -1,0 +1,117 @@
+//! Actors that are inside a message when they must move.
+
+use super::*;
+use crate::support::metric;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+async fn send_all(from: &Muster, keys: impl IntoIterator<Item = i64>, command: Command) {
+    for key in keys {
+        document(from, key).send(command).await.unwrap();
+    }
+}
+
+async fn until_started(node: &Muster) {
+    while !node.health().started.ok {
+        sleep(SECOND / 10).await;
+    }
+}
+
+// Catches: a time to stop that runs out before the actor has been told to.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn long_jobs_outlast_a_rollout() {
+    let mut cluster = Cluster::new(40).await;
+    let _application = BusyApplication::in_virtual_time();
+    send_all(&cluster.node("a"), 0..40, Command::Work(2 * MINUTE)).await;
+    let began = Instant::now();
+    until_started(&cluster.join("d").await).await;
+    let waited = began.elapsed();
+    cluster.node("c").graceful_shutdown(5 * MINUTE).await.unwrap();
+    assert_eq!(cluster.edits(40).await, [(2, 40)].into());
+    assert!((2 * MINUTE..2 * MINUTE + 5 * SECOND).contains(&waited), "{waited:?}");
+}
+
+/// Starts `keys` documents in one partition on one of two nodes. Returns the other node, and the owner with its guard.
+pub(super) async fn with_successor(config: ServiceConfig, keys: i64) -> (Cluster, Muster, (Muster, Serving)) {
+    let mut cluster = Cluster::empty(config.partitions(1));
+    let a = cluster.join("a").await;
+    cluster.join("b").await;
+    sleep(2 * SECOND).await;
+    call_all(&a, 0..keys, Command::Edit).await;
+    let (owner, successor) = if cluster.keys_on("a").is_empty() { ("b", "a") } else { ("a", "b") };
+    let owner = cluster.nodes.remove(owner).unwrap();
+    let successor = cluster.node(successor);
+    (cluster, successor, owner)
+}
+
+// Catches: jobs that hold the turns of the others, and actors that all save at once when their jobs end.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn an_actor_inside_a_message_takes_its_turn_afterwards() {
+    let (cluster, successor, (_owner, serving)) = with_successor(ServiceConfig::new("documents"), 510).await;
+    let _application = BusyApplication::in_virtual_time();
+    // The pool needs 50 s for the actors that have jobs.
+    cluster.database.lock().save_time = SECOND;
+    cluster.database.lock().must_save = true;
+    send_all(&successor, 0..500, Command::Work(40 * SECOND)).await;
+    sleep(SECOND).await;
+    drop(serving);
+    sleep(3 * SECOND).await;
+    assert_eq!(metric(&successor, "muster_service_actors"), 10);
+    sleep(100 * SECOND).await;
+    assert_eq!(metric(&successor, "muster_service_actors"), 510);
+    assert_eq!(call_all(&successor, 0..510, Command::Read).await, [(1, 10), (2, 500)].into());
+}
+
+// Catches: an actor that refuses calls while it waits for a turn, although the holders of the turns may be its callers.
+#[tokio::test(start_paused = true)]
+async fn an_actor_that_has_missed_its_turn_serves_until_the_next() {
+    let (cluster, successor, (_owner, serving)) = with_successor(ServiceConfig::new("documents"), 100).await;
+    cluster.database.lock().save_time = 4 * SECOND;
+    send_all(&successor, [0], Command::Work(2 * SECOND)).await;
+    sleep(SECOND / 10).await;
+    drop(serving);
+    sleep(2 * SECOND).await;
+    assert!(time_of(&successor, 0, Command::Read).await < SECOND / 10);
+}
+
+// Catches: a second long job that an actor takes for lack of a turn, and that outlasts the drain.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_drain_lets_no_actor_take_another_long_job() {
+    let cluster = Cluster::with(|config| config.partitions(3), 1500).await;
+    cluster.database.lock().save_time = 10 * MILLI;
+    let busy: Vec<i64> = cluster.keys_on("c").into_iter().take(100).collect();
+    for _ in 0..2 {
+        send_all(&cluster.node("a"), busy.clone(), Command::Work(11 * SECOND)).await;
+    }
+    sleep(SECOND / 10).await;
+    cluster.node("c").graceful_shutdown(20 * SECOND).await.unwrap();
+    assert_eq!(call_all(&cluster.node("a"), busy, Command::Read).await, [(3, 100)].into());
+}
+
+// Catches: a hung actor that holds its key back for good, and a `hook_timeout` that no longer counts from the turn.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn each_phase_of_a_stop_has_its_limit() {
+    let default = || ServiceConfig::new("documents");
+    let cases = [
+        (default(), Command::Hang, 300),
+        (default(), Command::Work(20 * SECOND), 50),
+        (default().hook_timeout(8 * SECOND), Command::Hang, 8),
+        (default().hook_timeout(8 * SECOND), Command::Work(5 * SECOND), 8),
+    ];
+    for (config, command, seconds) in cases {
+        let (cluster, successor, (_owner, serving)) = with_successor(config, 1).await;
+        cluster.database.lock().save_time = Duration::MAX;
+        cluster.database.lock().ignores_time = true;
+        send_all(&successor, [0], command).await;
+        sleep(SECOND / 10).await;
+        drop(serving);
+        let began = Instant::now();
+        sleep(SECOND).await;
+        let reply = document(&successor, 0).timeout(10 * MINUTE).call(Command::Read).await;
+        assert_eq!((reply, began.elapsed().as_secs_f64().round()), (Ok(0), seconds.into()), "{command:?}");
+    }
+}
