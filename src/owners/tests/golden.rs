@@ -98,6 +98,7 @@ fn answers() {
     ];
     assert_covers::<Answer>(&answers, &[]);
     check_heads("owners-answer", &answers);
+    check_postcard("owners-failing-keys", &[vec![crate::cache::Term::from("k")]]);
     // A shorter chunk ends the state, so another length would truncate it.
     check_postcard("owners-chunk-len", &[CHUNK_LEN]);
 }
