@@ -75,7 +75,7 @@ spec:
           volumeMounts: [{ name: secret, mountPath: /secret, readOnly: true }]
           # A rollout continues when the new pod is ready, and readiness is probed only after
           # the startup probe has passed. So the rollout waits for the cache hand-over, once.
-          # It allows 15 minutes, because taking over many actors can take several.
+          # It allows 15 minutes: taking over many actors can take several, and one that is inside a message gets five.
           startupProbe: { httpGet: { path: /started, port: 8080 }, periodSeconds: 1, failureThreshold: 900 }
           readinessProbe: { httpGet: { path: /serving, port: 8080 }, periodSeconds: 2, failureThreshold: 2 }
           livenessProbe: { httpGet: { path: /live, port: 8080 }, periodSeconds: 10 }
