@@ -15,7 +15,8 @@
 //!
 //! A node moves up to 64 actors of a kind at a time. An actor's *turn* lasts from the request to stop until its successor
 //! has started, and it keeps serving before that. If it has not returned 30 s after `next` has returned that request, it
-//! is cancelled, unless a drain has time left. [`Context::out_of_time`] completes shortly before that.
+//! is cancelled, unless its own node is draining and has time left. A drain also moves some actors between the other
+//! nodes, and those have only the 30 s. [`Context::out_of_time`] completes shortly before an actor is cancelled.
 //!
 //! An actor that is inside a message when its turn comes has five minutes to call `next` again, and holds no turn
 //! meanwhile. It then takes a free turn, or keeps serving until the next one. With a
