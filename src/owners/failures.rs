@@ -43,6 +43,8 @@ pub(super) struct FailedStart {
     pub(super) has_state: bool,
     /// True if a node on which actors still start would take the partition.
     pub(super) others_work: bool,
+    /// True while a partition or an actor is leaving this node, so that a stop may yet fail.
+    pub(super) is_handing_over: bool,
 }
 
 /// The result of [`Failures::handle_failed_start`].
@@ -136,12 +138,13 @@ impl Failures {
     /// Records the failed start of an actor, and begins a test if one is due. A state needs none, because it has worked
     /// on another node.
     pub(super) fn handle_failed_start(&mut self, start: FailedStart, now: Duration) -> Finding {
-        let FailedStart { partition, key_hash, has_state, others_work } = start;
+        let FailedStart { partition, key_hash, has_state, others_work, is_handing_over } = start;
         self.suspicion.handle_failed_start(key_hash, now);
         if self.suspicion.fails_several_keys() {
             self.pinned_since = self.pinned_since.and(Some(now));
         }
-        let is_pinned = self.pinned_since.is_some() && self.running.contains(&partition);
+        let is_running = self.running.contains(&partition);
+        let is_pinned = is_running && self.pinned_since.is_some();
         let was_blamed = !self.declined.is_empty();
         let is_blamed = if self.suspicion.has_started_actor() {
             was_blamed && others_work
@@ -152,7 +155,8 @@ impl Failures {
             let blame = if is_blamed { Blame::Node } else { Blame::Other };
             return Finding { blame, begins_test: false, is_pinned };
         }
-        let begins_test = others_work && !is_pinned && self.suspicion.is_test_due(now);
+        let must_stay = is_pinned || (is_running && is_handing_over);
+        let begins_test = others_work && !must_stay && self.suspicion.is_test_due(now);
         if begins_test {
             self.suspicion.begin_test(partition, now);
         }
@@ -265,7 +269,13 @@ mod tests {
     #[test]
     fn a_failed_stop_pins_until_a_start_a_minute_after_the_last_failure() {
         let at = Duration::from_secs;
-        let start = |key_hash| FailedStart { partition: 3, key_hash, has_state: false, others_work: true };
+        let start = |key_hash| FailedStart {
+            partition: 3,
+            key_hash,
+            has_state: false,
+            others_work: true,
+            is_handing_over: false,
+        };
         let mut failures = Failures::default();
         failures.handle_failed_stop(at(0));
         let pinned = [50, 100, 160].map(|seconds| {

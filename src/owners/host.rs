@@ -303,7 +303,8 @@ impl Host {
     /// Records the failed start of an actor, and returns its [likely cause](Failures::handle_failed_start).
     pub(crate) fn handle_failed_start(&self, partition: u32, key_hash: u64, has_state: bool) -> Finding {
         let others_work = self.roster.lock().has_working_stand_in(partition);
-        let start = FailedStart { partition, key_hash, has_state, others_work };
+        let is_handing_over = self.table.lock().is_handing_over();
+        let start = FailedStart { partition, key_hash, has_state, others_work, is_handing_over };
         self.failures.lock().handle_failed_start(start, self.driver.now())
     }
 

@@ -51,15 +51,18 @@ async fn deleted_documents_fail_only_their_own_calls() {
     }
 }
 
-// Catches: failed starts that move the running actors of a node on which they cannot save, and a start without the
-// database that passes for the end of the outage.
+// Catches: failed starts that move the running actors of a node on which they cannot save, a start without the database
+// that passes for the end of the outage, and a second test while the saves of the first have yet to fail.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_node_without_its_database_moves_nothing_after_a_failed_stop() {
-    for (must_save, opens_drafts) in [(true, false), (true, true), (false, false)] {
+    for (must_save, opens_drafts, seconds) in
+        [(true, false, 0), (true, true, 0), (false, false, 0), (true, false, 8)]
+    {
         let cluster = Cluster::new(KEYS).await;
         let a = cluster.node("a");
         cluster.database.lock().must_save = must_save;
+        cluster.database.lock().save_time = seconds * SECOND;
         cluster.database.lock().save_time = SECOND / 4;
         cluster.database.lock().unreachable_from.insert("c");
         for key in KEYS..KEYS + 400 {
@@ -70,13 +73,13 @@ async fn a_node_without_its_database_moves_nothing_after_a_failed_stop() {
             }
             sleep(SECOND / 20).await;
         }
-        assert!(opens_drafts || !cluster.node("c").health().started.ok);
+        assert!(opens_drafts || seconds > 0 || !cluster.node("c").health().started.ok);
         cluster.database.lock().unreachable_from.clear();
         sleep(70 * SECOND).await;
         assert!(cluster.node("c").health().started.ok);
         cluster.edits(KEYS).await;
         let lost = (0..KEYS).filter(|key| cluster.starts(*key).contains(&Start::Lost));
-        assert_eq!(partitions_of(lost), usize::from(must_save), "{opens_drafts}");
+        assert_eq!(partitions_of(lost), usize::from(must_save), "{opens_drafts}, {seconds}");
     }
 }
 
