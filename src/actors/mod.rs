@@ -22,10 +22,10 @@
 //! meanwhile. It then takes a free turn, or keeps serving until the next one. With a
 //! [`hook_timeout`](ServiceConfig::hook_timeout), it keeps its turn, and has that time for both the message and the stop.
 //!
-//! A drain doubles the number of turns whenever it would otherwise need more than three quarters of its time. It adds
-//! none until 64 actors have moved or a tenth of that time has passed. An actor whose message has delayed its turn by such
-//! a tenth needs no other. While actors stop within 10 ms and their turns last under 250 ms, a drain also grows to 1,024
-//! turns. A node that is cut off stops all actors at once.
+//! A drain doubles the number of turns whenever it would otherwise need more than three quarters of its time. In the
+//! first tenth of that time, it waits for a round of turns to end before each doubling. An actor whose message has delayed
+//! its turn by such a tenth needs no other. While actors stop within 10 ms and their turns last under 250 ms, a drain also
+//! grows to 1,024 turns. A node that is cut off stops all actors at once.
 //!
 //! States are encoded and decoded outside these time limits, on the library's own threads: for each kind of actor, one
 //! while that is quick, and otherwise up to 32 or one for each core. They never wait for Tokio's blocking pool. One task

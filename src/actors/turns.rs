@@ -215,22 +215,24 @@ impl Turns {
         }
     }
 
-    /// Doubles the number of turns whenever a drain is behind. Its rate says nothing until the first round of turns has
-    /// ended, so it waits for that, or for a tenth of its time.
+    /// Doubles the number of turns whenever a drain is behind. The effect of a number shows only after a round of that
+    /// many turns, so it waits for that, unless a tenth of its time has passed.
     async fn follow_drain(self: Arc<Self>) {
         let Some(drain) = self.host.drain_time().await else { return };
         let interval = (drain.end.saturating_sub(drain.start) / 200).clamp(MIN_CHECK, MAX_CHECK);
         let states = &self.host.stats.states;
         let at_first = states.get();
         let mut turns = TURNS;
+        let mut at_round_start = at_first;
         while turns < MAX_TURNS {
             sleep(interval).await;
             let now = self.host.driver.now();
             let left = states.get();
-            let may_add = left + TURNS <= at_first || drain.start + tenth_of(&drain) <= now;
+            let may_add = left + turns <= at_round_start || drain.start + tenth_of(&drain) <= now;
             if may_add && is_behind(&drain, now, at_first, left) {
                 self.free.add_permits(turns);
                 turns *= 2;
+                at_round_start = left;
             }
         }
     }

@@ -110,14 +110,18 @@ async fn a_drain_stops_as_many_actors_as_its_time_requires() {
     assert!(reasons.lock().len() > 400);
 }
 
-/// Shuts a node with about 1,000 documents down within 20 s. Returns the longest wait of a call to one meanwhile.
-async fn longest_wait_in_drain(connections: usize, save_time: Duration, load_time: Duration) -> Duration {
-    const KEYS: i64 = 2000;
+/// Shuts a node with half of the documents down within 20 s. Returns the longest wait of a call to one meanwhile.
+async fn longest_wait_in_drain(
+    keys: i64,
+    connections: usize,
+    save_time: Duration,
+    load_time: Duration,
+) -> Duration {
     let mut cluster = Cluster { connections, ..Cluster::empty(ServiceConfig::new("documents")) };
     let a = cluster.join("a").await;
     let b = cluster.join("b").await;
     sleep(2 * SECOND).await;
-    call_all(&a, 0..KEYS, Command::Edit).await;
+    call_all(&a, 0..keys, Command::Edit).await;
     cluster.database.lock().save_time = save_time;
     cluster.database.lock().load_time = load_time;
     let _application = BusyApplication::in_virtual_time();
@@ -135,7 +139,7 @@ async fn longest_wait_in_drain(connections: usize, save_time: Duration, load_tim
         drained = b.graceful_shutdown(20 * SECOND) => drop(drained.unwrap()),
         () = call => {}
     }
-    assert_eq!(cluster.edits(KEYS).await, [(1, KEYS)].into());
+    assert_eq!(cluster.edits(keys).await, [(1, keys)].into());
     calls.join_all().await.into_iter().max().unwrap()
 }
 
@@ -144,10 +148,18 @@ async fn longest_wait_in_drain(connections: usize, save_time: Duration, load_tim
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_drain_with_time_to_spare_adds_no_turns() {
     for (save_time, load_time) in [(200 * MILLI, Duration::ZERO), (Duration::ZERO, 200 * MILLI)] {
-        let longest = longest_wait_in_drain(20, save_time, load_time).await;
+        let longest = longest_wait_in_drain(2000, 20, save_time, load_time).await;
         println!("{longest:?}");
         assert!(longest < 1600 * MILLI, "{longest:?}");
     }
+}
+
+// Catches: a drain that doubles its turns again before the last doubling can have had an effect.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_drain_that_needs_more_turns_adds_few() {
+    let longest = longest_wait_in_drain(10_000, 100, 200 * MILLI, Duration::ZERO).await;
+    assert!(longest < 1600 * MILLI, "{longest:?}");
 }
 
 // Catches: a drain whose pace is set by round trips although its actors save nothing, and more turns for those that save.
@@ -169,7 +181,7 @@ async fn a_drain_adds_turns_for_actors_that_stop_at_once() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_drain_adds_turns_before_slow_saves_have_ended() {
-    let longest = longest_wait_in_drain(2000, 12 * SECOND, Duration::ZERO).await;
+    let longest = longest_wait_in_drain(2000, 2000, 12 * SECOND, Duration::ZERO).await;
     assert!(longest < 13 * SECOND, "{longest:?}");
 }
 
