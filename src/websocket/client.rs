@@ -223,7 +223,9 @@ impl ClientHandle {
         true
     }
 
-    /// Returns `true` if the client has entered `group`, and has not left it, been removed or gone.
+    /// Returns `true` if the client has entered `group`, and has neither left it nor been removed.
+    ///
+    /// A disconnect does not change the result, so it can authorize the messages that the client has sent before it.
     pub fn is_in(&self, group: impl AsRef<[u8]>) -> bool {
         let group = group.as_ref();
         self.0.update(|state, _| state.is_in(group))

@@ -148,10 +148,14 @@ impl Feed {
         let mut full = Vec::new();
         for (number, live) in &followers.live {
             live.connection.update(|state, limits| {
-                if !state.fits(Account::History, limits) {
-                    full.push(*number);
-                } else if is_following(state, group, *number) {
+                if !is_following(state, group, *number) {
+                    return;
+                }
+                if state.fits(Account::History, limits) {
                     state.push_to_room(group, Account::History, encoding);
+                } else {
+                    state.set_behind(group, true);
+                    full.push(*number);
                 }
             });
         }
@@ -221,6 +225,11 @@ impl Follower {
         }
         let (pause, paused) = oneshot::channel();
         followers.live.insert(self.number, Live { connection: self.connection.clone(), pause });
+        self.connection.update(|state, _| {
+            if is_following(state, &self.group, self.number) {
+                state.set_behind(&self.group, false);
+            }
+        });
         Some(paused)
     }
 

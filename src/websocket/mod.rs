@@ -69,7 +69,7 @@
 //! |---|---|
 //! | The client's network vanishes. | It answers no ping, and is closed 30 to 45 s later. Any byte from it counts as an answer, and so does the progress of a blocked write. Its data has further pings, so that a slow client answers as it reads. |
 //! | Its socket takes no byte for 45 s. | It is disconnected. |
-//! | The handler leaves 64 KiB of messages unread. | Reading pauses, and so does the wait for an answer. After a minute, the client is closed. |
+//! | The handler leaves 64 KiB of messages unread. | Reading pauses, and so does the wait for an answer, which may be behind the other messages. The client is closed if the handler then takes no message for a minute. |
 //! | [`remove_members`](crate::Muster::remove_members) | It leaves that group at once, however far behind it is. The group's queued frames are discarded, except one that is half written. The client and its handler are told, and its later sends to the group fail. |
 //! | [`close_members`](crate::Muster::close_members) | The same for all its groups, and it is closed. Its unread messages are discarded. |
 //! | [`Sockets::stop`], or the scope stops | It is closed with a code that makes it reconnect. |

@@ -145,8 +145,8 @@ impl SocketOptions {
         self
     }
 
-    /// Sets the time after which a client is disconnected if its socket is full and takes no byte. Up to a day.
-    /// Default: 45 s.
+    /// Sets the time after which a client is disconnected if its socket is full and takes no byte. It also limits
+    /// the time to catch up with a history after the handler has returned. Up to a day. Default: 45 s.
     pub fn send_timeout(mut self, timeout: Duration) -> Self {
         self.send_timeout = timeout;
         self

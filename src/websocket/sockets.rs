@@ -47,7 +47,8 @@ impl Sockets {
     ///
     /// The handler is never cancelled. After a disconnect, it receives the client's remaining messages and then `None`.
     /// When it ends, the client receives the queued frames and is closed: with code 1000 after `Ok`, and with 1011
-    /// after an error or a panic.
+    /// after an error or a panic. After `Ok`, it first catches up with the histories that it follows. If that takes
+    /// longer than [`send_timeout`](SocketOptions::send_timeout), the code is 1013, so that it resumes.
     pub fn accept<H, F>(&self, upgrade: Upgrade, handler: H) -> Response
     where
         H: FnOnce(Client) -> F + Send + 'static,

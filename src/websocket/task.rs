@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::io::ReadBuf;
-use tokio::time::{Sleep, sleep_until};
+use tokio::time::{Sleep, sleep_until, timeout};
 
 use super::admission::Permit;
-use super::connection::Connection;
-use super::state::Close;
+use super::connection::{Connection, State};
+use super::state::{Close, Limits};
 use super::stream::BoxedStream;
 use super::{Client, ClientError, HandlerError};
 use crate::runtime::panics::{Panicked, catch_future};
@@ -33,21 +33,34 @@ pub(super) async fn run(mut permit: Permit, stream: BoxedStream, handler: Handle
     permit.register(&connection);
     connection.send_heartbeat();
     let mut timer = pin!(sleep_until(connection.layer.muster.driver().started_at()));
-    let mut handling = pin!(catch_future(|| handler(Client::new(connection.clone()))));
+    let mut handling = pin!(handle(&connection, handler));
     let mut is_handling = true;
     poll_fn(|context| {
         if reader.as_ref().is_some_and(|reader| reader.poll(context, timer.as_mut()).is_ready()) {
             reader = None;
         }
-        if is_handling && let Poll::Ready(result) = handling.as_mut().poll(context) {
+        if is_handling && let Poll::Ready(close) = handling.as_mut().poll(context) {
             is_handling = false;
             permit.end_handler();
-            let close = close_after(&connection, result);
             connection.update(|state, _| state.handle_handler_end(close));
         }
         if is_handling || reader.is_some() { Poll::Pending } else { Poll::Ready(()) }
     })
     .await;
+}
+
+/// Runs the handler, and returns the close frame that follows it. A client does not reconnect after a normal close, so
+/// that one waits until the client has caught up with its histories.
+async fn handle(connection: &Arc<Connection>, handler: Handler) -> Close {
+    let result = catch_future(|| handler(Client::new(connection.clone()))).await;
+    let close = close_after(connection, result);
+    if close != Close::finished() {
+        return close;
+    }
+    let has_caught_up = |state: &mut State, _: Limits<'_>| (!state.is_catching_up()).then_some(());
+    // Boxed, because every connected client would pay for its size.
+    let caught_up = Box::pin(timeout(connection.layer.options.send_timeout, connection.until(has_caught_up)));
+    caught_up.await.map_or(Close::behind(), |()| close)
 }
 
 /// Logs the result of a handler, and returns the close frame for it. Only the layer's own errors go to the client,

@@ -162,3 +162,33 @@ async fn a_broadcast_to_a_followed_and_a_joined_group_arrives_once() {
     numbers.sort_unstable();
     assert_eq!(numbers, [0, 1, 2]);
 }
+
+// Catches: a close that tells a paused follower not to reconnect, although it lacks messages.
+#[tokio::test(start_paused = true)]
+async fn a_follower_catches_up_before_its_finished_handler_closes_it() {
+    let (node, sockets) = lone_node(SocketOptions::default()).await;
+    let history = node.history("rooms").await.unwrap();
+    for (room, pause, expected_code) in [("slow", millis(10), 1000), ("too slow", millis(500), 1013)] {
+        let history = history.clone();
+        let mut peer = Peer::served_by(&sockets, SMALL_BUFFER, async move |client| {
+            client.follow(&history, room, Start::Now).await?;
+            for number in 0..300 {
+                history.publish(room, numbered(number, 10 << 10)).await?;
+            }
+            sleep(millis(100)).await;
+            Ok(())
+        });
+        assert_eq!(peer.event().await["type"], "following");
+        let mut numbers = Vec::new();
+        let code = loop {
+            match peer.read().await {
+                Ok(event) => numbers.push(number(&event)),
+                Err(code) => break code,
+            }
+            sleep(pause).await;
+        };
+        assert_eq!(code, expected_code);
+        assert_eq!(numbers, Vec::from_iter(0..numbers.len() as u64));
+        assert_eq!(numbers.len() == 300, code == 1000, "{}", numbers.len());
+    }
+}

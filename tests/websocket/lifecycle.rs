@@ -290,3 +290,23 @@ async fn an_invalid_option_is_named() {
         assert_eq!(Sockets::new(&node, options).unwrap_err().option(), name);
     }
 }
+
+// Catches: a handler that authorizes with `is_in`, and so refuses the messages that a client has sent before its close.
+#[tokio::test(start_paused = true)]
+async fn a_client_that_has_gone_keeps_the_rights_of_its_groups() {
+    let (node, sockets) = lone_node(SocketOptions::default()).await;
+    let (mut peer, mut client) = Peer::joined(&sockets, LARGE_BUFFER, &["room", "left", "removed"]).await;
+    client.leave("left");
+    node.remove_members("removed", "removed").await.unwrap();
+    assert!(matches!(client.recv().await, Some(Incoming::Removed(_))));
+    peer.say("last words").await;
+    peer.send_frame(CLOSE, &1000u16.to_be_bytes()).await;
+    sleep(secs(1)).await;
+    assert_eq!(node.local_member_count("room"), 0);
+    assert!(matches!(client.recv().await, Some(Incoming::Message(_))));
+    assert_eq!(["room", "left", "removed"].map(|group| client.is_in(group)), [true, false, false]);
+
+    let (_peer, client) = Peer::joined(&sockets, LARGE_BUFFER, &["room"]).await;
+    node.close_members("room").await.unwrap();
+    assert!(!client.is_in("room"));
+}

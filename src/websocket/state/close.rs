@@ -97,6 +97,10 @@ impl Close {
         Self::new(Cause::Slow, 1013, "the client does not read its messages")
     }
 
+    pub(crate) fn behind() -> Self {
+        Self::new(Cause::Slow, 1013, "the client has not caught up with a history")
+    }
+
     pub(super) fn input_unread() -> Self {
         Self::new(Cause::Error, 1013, "the server has not read the client's messages for a minute")
     }

@@ -257,7 +257,7 @@ impl<G: Default> ClientState<G> {
 
     /// Returns the guards of all rooms once the client is closing.
     pub(super) fn take_ended_rooms(&mut self) -> Vec<G> {
-        if self.accepts_frames() { Vec::new() } else { self.rooms.take_all() }
+        if self.accepts_frames() { Vec::new() } else { self.rooms.take_guards() }
     }
 }
 
@@ -408,6 +408,16 @@ impl<G: Default> ClientState<G> {
             self.output.queue.discard_history(room.id);
         }
         self.push_to_room(group, Account::History, first);
+        self.set_behind(group, true);
+    }
+
+    /// Records whether the room's follower is catching up.
+    #[cfg(feature = "history")]
+    pub(super) fn set_behind(&mut self, group: &Group, is_behind: bool) {
+        if let Some(room) = self.rooms.get_mut(group.as_bytes()) {
+            room.is_behind = is_behind;
+            self.wakes.waiters = true;
+        }
     }
 
     /// Queues an event that cannot wait and has no substitute. Closes a client that has too many of them.
@@ -441,7 +451,7 @@ impl<G: Default> ClientState<G> {
 // Rooms.
 impl<G: Default> ClientState<G> {
     pub(super) fn is_in(&self, group: &[u8]) -> bool {
-        self.accepts_frames() && self.rooms.is_in(group)
+        self.rooms.is_in(group)
     }
 
     #[cfg(any(feature = "history", feature = "presence"))]
@@ -573,6 +583,11 @@ impl<G: Default> ClientState<G> {
     pub(super) fn stop(&mut self, now: Time) {
         self.set_timer(Timer::Stop, now + STOP_GRACE);
         self.enter(Phase::Stopping);
+    }
+
+    /// True while the connection is open and lacks messages of a history that its queue does not hold.
+    pub(super) fn is_catching_up(&self) -> bool {
+        self.phase == Phase::Open && self.rooms.is_any_behind()
     }
 
     /// Closes the connection after the handler has ended. A stopping server's code makes the client reconnect.

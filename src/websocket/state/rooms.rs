@@ -33,6 +33,8 @@ pub(crate) struct Room<G> {
     pub(super) mode: Mode,
     /// True if a possible gap has arrived while the room was muted. Its cause may last, as on a node that is cut off.
     pub(super) has_unreported_gap: bool,
+    /// True while the room's follower of a history is catching up.
+    pub(super) is_behind: bool,
     /// The number of calls that are entering the room.
     calls: usize,
     /// True once such a call has succeeded.
@@ -74,6 +76,10 @@ impl<G: Default> Rooms<G> {
         self.get(group).is_some_and(|room| room.is_entered)
     }
 
+    pub(super) fn is_any_behind(&self) -> bool {
+        self.rooms.iter().any(|room| room.is_behind)
+    }
+
     pub(super) fn was_removed(&self, group: &Group) -> bool {
         self.removals.iter().any(|removal| removal.group == *group)
     }
@@ -101,6 +107,7 @@ impl<G: Default> Rooms<G> {
                 id: RoomId(self.last_id),
                 mode: Mode::Muted,
                 has_unreported_gap: false,
+                is_behind: false,
                 calls: 0,
                 is_entered: false,
                 guards: G::default(),
@@ -135,6 +142,11 @@ impl<G: Default> Rooms<G> {
     pub(super) fn take(&mut self, group: &[u8]) -> Option<Room<G>> {
         let index = self.search(group).ok()?;
         Some(self.rooms.remove(index))
+    }
+
+    /// Returns the guards of all rooms. The rooms remain, because they authorize the client's unread messages.
+    pub(super) fn take_guards(&mut self) -> Vec<G> {
+        self.rooms.iter_mut().map(|room| std::mem::take(&mut room.guards)).collect()
     }
 
     pub(super) fn take_all(&mut self) -> Vec<G> {
