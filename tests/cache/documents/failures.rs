@@ -56,14 +56,14 @@ async fn deleted_documents_fail_only_their_own_calls() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_node_without_its_database_moves_nothing_after_a_failed_stop() {
-    for (must_save, opens_drafts, seconds) in
-        [(true, false, 0), (true, true, 0), (false, false, 0), (true, false, 8)]
+    let quick = SECOND / 4;
+    for (must_save, opens_drafts, save_time) in
+        [(true, false, quick), (true, true, quick), (false, false, quick), (true, false, 8 * SECOND)]
     {
         let cluster = Cluster::new(KEYS).await;
         let a = cluster.node("a");
         cluster.database.lock().must_save = must_save;
-        cluster.database.lock().save_time = seconds * SECOND;
-        cluster.database.lock().save_time = SECOND / 4;
+        cluster.database.lock().save_time = save_time;
         cluster.database.lock().unreachable_from.insert("c");
         for key in KEYS..KEYS + 400 {
             let new = document(&a, key);
@@ -73,13 +73,13 @@ async fn a_node_without_its_database_moves_nothing_after_a_failed_stop() {
             }
             sleep(SECOND / 20).await;
         }
-        assert!(opens_drafts || seconds > 0 || !cluster.node("c").health().started.ok);
+        assert!(opens_drafts || !cluster.node("c").health().started.ok);
         cluster.database.lock().unreachable_from.clear();
         sleep(70 * SECOND).await;
         assert!(cluster.node("c").health().started.ok);
         cluster.edits(KEYS).await;
         let lost = (0..KEYS).filter(|key| cluster.starts(*key).contains(&Start::Lost));
-        assert_eq!(partitions_of(lost), usize::from(must_save), "{opens_drafts}, {seconds}");
+        assert_eq!(partitions_of(lost), usize::from(must_save), "{opens_drafts}, {save_time:?}");
     }
 }
 
