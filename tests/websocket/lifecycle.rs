@@ -50,7 +50,7 @@ async fn the_progress_of_a_blocked_write_is_an_answer_and_a_stall_is_not() {
         sleep(secs(10)).await;
         peer.0.read_exact(&mut [0; 500]).await.unwrap();
     }
-    assert!(client.is_in("room"));
+    assert_eq!(node.local_member_count("room"), 1);
 
     // It goes on pinging without reading, which keeps no more than one pong waiting.
     let stalled = Instant::now();
@@ -66,7 +66,7 @@ async fn the_progress_of_a_blocked_write_is_an_answer_and_a_stall_is_not() {
 async fn a_slow_client_stays_while_it_reads_a_backlog_from_its_sockets_buffers() {
     for buffer in [LARGE_BUFFER, 700 << 10] {
         let (node, sockets) = lone_node(SocketOptions::default()).await;
-        let (mut peer, client) = Peer::joined(&sockets, buffer, &["room"]).await;
+        let (mut peer, _client) = Peer::joined(&sockets, buffer, &["room"]).await;
         for number in 0..1500 {
             node.broadcast("room", numbered(number, 1000)).await.unwrap();
         }
@@ -74,7 +74,7 @@ async fn a_slow_client_stays_while_it_reads_a_backlog_from_its_sockets_buffers()
             assert_eq!(number(&peer.event().await), expected);
             sleep(millis(200)).await;
         }
-        assert!(client.is_in("room"));
+        assert_eq!(node.local_member_count("room"), 1);
     }
 }
 
