@@ -29,7 +29,7 @@ impl Limit {
                 return Some(Self { step: Step::Hook, since, cause: "its time to start is up" });
             }
             Phase::Running => (Step::Message, "its time to finish its message is up"),
-            Phase::Stopping => (Step::Hook, "its time to stop is up"),
+            Phase::Stopping => (Step::Stop, "its time to stop is up"),
             Phase::Ended => return None,
         };
         Some(Self { step, since: since.max(run.mailbox.turn_since()?), cause })

@@ -16,7 +16,8 @@
 //! A node moves up to 64 actors of a kind at a time. An actor's *turn* lasts from the request to stop until its successor
 //! has started, and it keeps serving before that. If it has not returned 30 s after `next` has returned that request, it
 //! is cancelled, unless its own node is draining and has time left. A drain also moves some actors between the other
-//! nodes, and those have only the 30 s. [`Context::out_of_time`] completes shortly before an actor is cancelled.
+//! nodes. Each of those gets the drain's whole timeout, up to an hour, if that is more than its usual limits.
+//! [`Context::out_of_time`] completes shortly before an actor is cancelled.
 //!
 //! An actor that is inside a message when its turn comes has five minutes to call `next` again, and holds no turn
 //! meanwhile. It then takes a free turn, or keeps serving until the next one. With a
@@ -88,13 +89,12 @@
 //!   counts with 2 KiB beside its size.
 //! * A call leaves those budgets 10 ms after its actor has gone on without replying. An actor can keep 65,536 such
 //!   replies, and a further one fails with [`TooManyKeptReplies`](ActorError::TooManyKeptReplies).
-//! * If the owner of a partition crashes while its actors are still moving, the partition's other keys wait for those.
 
 // Actors build on `owners`, whose claims, leases and tokens they use. `tenant` connects the two, `ownership` holds the
 // keys of one owned partition, and `directory` lists them for the next owner. `task` runs the actors of one key,
 // `mailbox` orders their calls, and `context` is the actor's end of the mailbox. `handle` is the callers' end.
-// `run` is one actor's progress, and `limits` says when its time is up. `turns` paces a move, `threads` encodes the states,
-// and `hand_over` sends them. `ends` and `substitutes` rank a key's states after a split.
+// `run` is one actor's progress, and `limits` says when its time is up. `turns` paces a move, `leaving_keys` tracks it,
+// `threads` encodes the states, and `hand_over` sends them. `ends` and `substitutes` rank a key's states after a split.
 //
 // Terms, beside those above and in `owners/mod.rs`:
 //
@@ -112,6 +112,7 @@ mod extension;
 mod hand_over;
 mod handle;
 mod key_set;
+mod leaving_keys;
 mod limits;
 mod mailbox;
 mod ownership;

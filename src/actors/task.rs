@@ -294,10 +294,11 @@ impl Task {
         let mailbox = self.mailbox.clone();
         mailbox.queue.close();
         leaving.handle_stopped();
-        self.tenant.turns.handle_stopped(&mailbox);
+        self.tenant.leaving.handle_stopped(&mailbox);
         let value = self.value.take();
         self.discard(value);
         let taker = self.tenant.offers.deliver(&mailbox, &leaving, self.state.clone()).await;
+        self.tenant.leaving.handle_gone(&mailbox);
         let turn = mailbox.take_turn();
         if self.state.bytes().is_none() {
             return;

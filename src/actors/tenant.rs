@@ -16,12 +16,13 @@ use tokio::time::{Instant, sleep};
 use super::StopReason;
 use super::directory::{self, Predecessor};
 use super::hand_over::Offers;
+use super::leaving_keys::LeavingKeys;
 use super::mailbox::{Mailbox, Rank};
 use super::ownership::Ownership;
 use super::program::{Program, Value};
 use super::rest::{self, Rest};
 use super::task::Task;
-use super::turns::Turns;
+use super::turns::{Precedence, Turns};
 use crate::cache::{PartitionId, Term};
 use crate::driver::Driver;
 use crate::owners::host::Host;
@@ -49,6 +50,7 @@ pub(super) struct ActorTenant {
     partitions: Vec<Mutex<Option<Ownership>>>,
     /// By partition: notified at each chunk of a state, whose holder must then be watched.
     got_chunk: Vec<Notify>,
+    pub(super) leaving: LeavingKeys,
     pub(super) offers: Offers,
     pub(super) turns: Arc<Turns>,
     rest: Rest,
@@ -59,7 +61,16 @@ impl ActorTenant {
         let partitions = (0..host.config.partitions).map(|_| Mutex::default()).collect();
         let turns = Turns::new(&host);
         let got_chunk = (0..host.config.partitions).map(|_| Notify::new()).collect();
-        Self { host, program, partitions, got_chunk, offers: Offers::new(), turns, rest: Rest::default() }
+        Self {
+            host,
+            program,
+            partitions,
+            got_chunk,
+            leaving: LeavingKeys::default(),
+            offers: Offers::new(),
+            turns,
+            rest: Rest::default(),
+        }
     }
 
     /// Runs `act` on the partition, if this node owns it.
@@ -80,6 +91,14 @@ impl ActorTenant {
             self.host.driver.now(),
         );
         *slot.lock() = Some(owned);
+    }
+
+    /// Counts the actors as leaving, and [stops](Turns::stop) them. Returns `true` if some keep serving for now.
+    fn stop(&self, actors: Vec<Arc<Mailbox>>, reason: StopReason, precedence: Option<Precedence>) -> bool {
+        for mailbox in &actors {
+            self.leaving.handle_release(mailbox);
+        }
+        self.turns.stop(actors, reason, precedence)
     }
 
     /// Forgets a key whose actor has ended with `state`, unless calls wait or it must be handed over.
@@ -112,7 +131,7 @@ impl ActorTenant {
         is_one_way: bool,
     ) -> Admission {
         // A mailbox that has closed may have sent this very call back, and would take it for a duplicate.
-        let open = self.turns.running(token, &envelope.key).filter(|mailbox| !mailbox.queue.is_closed());
+        let open = self.leaving.running(token, &envelope.key).filter(|mailbox| !mailbox.queue.is_closed());
         let Some(mailbox) = open else {
             return Admission::Answered(Outcome::NotOwner);
         };
@@ -190,7 +209,7 @@ impl ActorTenant {
         let partition = self.partition_of(&resume.key);
         let stop = |mailbox: Arc<Mailbox>| {
             mailbox.set_rank(Rank::Replaced);
-            self.turns.stop(vec![mailbox], StopReason::MajorityLost, None);
+            self.stop(vec![mailbox], StopReason::MajorityLost, None);
         };
         let outranked =
             self.with_owned(partition, |owned| owned.outrank_substitute(&self.host, resume, stop));
@@ -292,7 +311,7 @@ impl Tenant for ActorTenant {
             Release::CutOff => StopReason::MajorityLost,
             Release::Last => StopReason::Shutdown,
         };
-        let stop = |actors| self.turns.stop(actors, reason, precedence);
+        let stop = |actors| self.stop(actors, reason, precedence);
         // Under the lock, so that no task finds its key neither owned nor leaving.
         let mut owned = slot.lock();
         owned.take().map_or(Inherited::Lost, |owned| owned.release(&self.host, stop))
@@ -319,7 +338,11 @@ impl Tenant for ActorTenant {
     }
 
     async fn dismiss(&self, partition: u32, actors: Vec<ActorId>) {
-        self.turns.dismiss(partition, actors.into_iter().collect()).await;
+        self.leaving.dismiss(partition, actors.into_iter().collect()).await;
+    }
+
+    fn list_leaving(&self, partition: u32) -> Option<Bytes> {
+        self.leaving.list(partition)
     }
 
     fn stop_passing(&self, key: &Term) {

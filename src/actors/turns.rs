@@ -8,7 +8,6 @@
 //! *misses* the turn, and takes a free one when it next asks for an event. If none is free, it keeps serving and awaits
 //! another: the actors that hold the turns may be waiting for its replies.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,11 +18,8 @@ use tokio::time::sleep;
 
 use super::mailbox::{Mailbox, MissedTurn};
 use super::{Actors, StopReason};
-use crate::cache::Term;
 use crate::owners::host::Host;
 use crate::owners::table::Table;
-use crate::owners::wire::ActorId;
-use crate::runtime::sync::Mutex;
 
 /// The number of turns, unless a drain needs more.
 const TURNS: usize = 64;
@@ -38,7 +34,6 @@ const MAX_TURNS: usize = 1 << 24;
 /// The range of the interval at which a drain checks its progress, which is a 200th of its time.
 const MIN_CHECK: Duration = Duration::from_millis(1);
 const MAX_CHECK: Duration = Duration::from_secs(5);
-const STOP_POLL: Duration = Duration::from_millis(10);
 
 /// The right of one partition to hand out the next turns.
 pub(super) struct Precedence {
@@ -51,8 +46,6 @@ pub(super) struct Turns {
     /// The number of turns that were quick during a drain.
     quick: AtomicUsize,
     precedence: Arc<Semaphore>,
-    /// The actors of released partitions that still run, by token and key.
-    running: Mutex<BTreeMap<(u64, Term), Arc<Mailbox>>>,
 }
 
 impl Turns {
@@ -62,7 +55,6 @@ impl Turns {
             free: Arc::new(Semaphore::new(TURNS)),
             quick: AtomicUsize::new(0),
             precedence: Arc::new(Semaphore::new(1)),
-            running: Mutex::default(),
         });
         Actors::spawn_on(&host.driver, turns.clone().follow_drain());
         turns
@@ -70,11 +62,6 @@ impl Turns {
 
     pub(super) fn are_all_taken(&self) -> bool {
         self.free.available_permits() == 0
-    }
-
-    /// Returns the mailbox of a leaving actor that still runs.
-    pub(super) fn running(&self, token: u64, key: &Term) -> Option<Arc<Mailbox>> {
-        self.running.lock().get(&(token, key.clone())).cloned()
     }
 
     /// Waits until the actors of the earlier partitions have got their turns, so that few calls must be passed on.
@@ -102,7 +89,6 @@ impl Turns {
         let mut later = Vec::new();
         let mut has_missed = false;
         for mailbox in actors {
-            self.running.lock().insert((mailbox.token, mailbox.key.clone()), mailbox.clone());
             mailbox.begin_leaving();
             if reason == StopReason::MajorityLost || mailbox.stop_reason().is_some() {
                 mailbox.begin_turn(reason, None);
@@ -131,10 +117,6 @@ impl Turns {
         }
     }
 
-    pub(super) fn handle_stopped(&self, mailbox: &Mailbox) {
-        self.running.lock().remove(&(mailbox.token, mailbox.key.clone()));
-    }
-
     /// Handles a turn for which others have waited. If it has put no load on a database, a drain adds another, because
     /// only the latency of the links and of a busy scheduler would set its pace otherwise.
     pub(super) fn handle_turn_end(&self, mailbox: &Mailbox) {
@@ -145,23 +127,6 @@ impl Turns {
             && self.quick.fetch_add(1, Ordering::Relaxed) < MAX_SPARE_TURNS
         {
             self.free.add_permits(1);
-        }
-    }
-
-    /// Stops these actors without turns, because their states are not needed. Completes once they have stopped.
-    pub(super) async fn dismiss(&self, partition: u32, actors: BTreeSet<ActorId>) {
-        let is_named = |mailbox: &&Arc<Mailbox>| {
-            mailbox.partition == partition
-                && actors.contains(&ActorId { token: mailbox.token, key_hash: mailbox.key.stable_hash() })
-        };
-        let named: Vec<_> = self.running.lock().values().filter(is_named).cloned().collect();
-        for mailbox in &named {
-            mailbox.dismiss();
-        }
-        for mailbox in &named {
-            while self.running(mailbox.token, &mailbox.key).is_some() {
-                sleep(STOP_POLL).await;
-            }
         }
     }
 

@@ -74,8 +74,13 @@ pub(super) fn connection(driver: &Driver, peer: &Peer) -> Option<Connection> {
 
 /// Returns `true` if `node` is this one, or is connected and has the capability `ActorTurns`.
 pub(crate) fn supports_turns(driver: &Driver, node: &NodeId) -> bool {
+    supports(driver, node, Capability::ActorTurns)
+}
+
+/// Returns `true` if `node` is this one, or is connected and has the capability.
+pub(super) fn supports(driver: &Driver, node: &NodeId, capability: Capability) -> bool {
     let capabilities = driver.session_with(node).and_then(|session| session.capabilities());
-    *node == driver.node.me().node || capabilities.is_some_and(|all| all.has(Capability::ActorTurns))
+    *node == driver.node.me().node || capabilities.is_some_and(|all| all.has(capability))
 }
 
 /// Sends a control message to the service on `node`.
@@ -285,6 +290,13 @@ impl Host {
         });
     }
 
+    /// Adapts the time limits to the drains of other nodes.
+    pub(super) fn follow_member_drains(&self) {
+        let timeout = self.roster.lock().longest_drain();
+        let is_handing_over = self.table.lock().is_handing_over();
+        self.deadlines.send_if_modified(|deadlines| deadlines.handle_member_drain(timeout, is_handing_over));
+    }
+
     /// Limits the application's code to the [time that is left](Table::time_to_release) while this node is cut off.
     pub(super) fn handle_cut_off(&self, cut_off: Option<Range<Duration>>) {
         self.deadlines.send_if_modified(|deadlines| {
@@ -451,6 +463,13 @@ impl Host {
                 let answer = self.table.lock().handle_promotion(partition, before);
                 self.wake(partition);
                 answer
+            }
+            Control::List { partition, origin } => {
+                if let Some(list) = tenant.upgrade().and_then(|tenant| tenant.list_leaving(partition)) {
+                    self.table.lock().handle_actors_listed(partition, origin);
+                    return encode(&Answer::Done, &list);
+                }
+                Answer::Done
             }
             Control::Leaving { partition } => {
                 let has_leaving = self.table.lock().has_leaving(partition);

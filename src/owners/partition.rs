@@ -8,14 +8,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::host::{Host, supports_turns};
+use super::host::{Host, supports, supports_turns};
 use super::roster::MemberRoutes;
 use super::table::{AskedMembers, Support};
 use super::tenant::{Merge, Tenant};
-use super::wire::{ACTORS_PER_MESSAGE, ActorId, Answer, CHUNK_LEN, Control, Grant};
+use super::wire::{ACTORS_PER_MESSAGE, ActorId, Answer, CHUNK_LEN, Control, Grant, Kind};
 use super::{Acquired, Inherited};
+use crate::driver::gather::gather;
 use crate::runtime::timing::exponential;
 use crate::types::Peer;
+use crate::wire::capabilities::Capability;
 
 /// The first pause after a refused claim, and between two demands to an owner. Both double up to [`MAX_BACK_OFF`].
 const CLAIM_BACK_OFF: Duration = Duration::from_millis(4);
@@ -75,6 +77,13 @@ impl<'a> Claim<'a> {
         };
         let mut state = choice.kind.with(bytes);
         if let Some(merge) = merge {
+            // The list of the leaving actors has been lost with its owner, so their nodes are asked for them.
+            if choice.kind == Kind::Lost && choice.rivals.is_empty() {
+                for (holder, theirs) in self.gather_lists(choice.grant.origin).await? {
+                    let losers = merge(&mut state, &holder, &theirs);
+                    self.dismiss(&holder, &losers).await?;
+                }
+            }
             // Any other node refuses the grant until its actors have all stopped.
             for rival in choice.rivals.iter().filter(|rival| supports_turns(&host.driver, &rival.owner.node))
             {
@@ -88,6 +97,32 @@ impl<'a> Claim<'a> {
             return None;
         }
         host.table.lock().acquire(self.partition, &self.members)
+    }
+
+    /// Returns each node on which leaving actors still run, with its list of them. Returns `None` if an answer is
+    /// missing, because that node may count its actors as listed by `origin`.
+    async fn gather_lists(&self, origin: u64) -> Option<Vec<(Peer, Bytes)>> {
+        let driver = &self.host.driver;
+        let mut nodes: Vec<Peer> = self.members.routes.keys().cloned().collect();
+        nodes.push(driver.node.me().clone());
+        nodes.retain(|peer| supports(driver, &peer.node, Capability::ActorLists));
+        let question = Control::List { partition: self.partition, origin };
+        let answers = gather(&driver.runtime, nodes.clone(), |peer| {
+            let host = self.host.clone();
+            let peer = peer.clone();
+            let question = question.clone();
+            async move { host.ask(&peer, &question).await }
+        });
+        let mut lists = Vec::new();
+        for (holder, answer) in answers.await {
+            let (Answer::Done, list) = answer else { return None };
+            lists.push((holder, list));
+        }
+        if lists.len() < nodes.len() {
+            return None;
+        }
+        lists.retain(|(_, list)| !list.is_empty());
+        Some(lists)
     }
 
     /// Ends the actors on `holder` that have lost a merge. Returns `None` if they may still run.

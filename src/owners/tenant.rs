@@ -89,6 +89,11 @@ pub(crate) trait Tenant: Send + Sync + 'static {
         std::future::ready(())
     }
 
+    /// Answers [`Control::List`](super::wire::Control::List), with a state that [`Tenant::MERGE`] accepts.
+    fn list_leaving(&self, _partition: u32) -> Option<Bytes> {
+        None
+    }
+
     /// Records that the key's actor has refused a [passed](Admission::Passed) call, so that later ones wait here.
     fn stop_passing(&self, _key: &Term) {}
 

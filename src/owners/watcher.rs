@@ -18,7 +18,7 @@ use super::placement::{Placement, Share};
 use super::renewal;
 use super::roster::{MemberRoutes, OwnState, Route};
 use super::table::{Facts, Table};
-use super::wire::{Answer, Control, Link, REPORTS_PER_MESSAGE, Tenancy};
+use super::wire::{Answer, Control, Link, REPORTS_PER_MESSAGE, Standing, Tenancy};
 use crate::cache::PartitionId;
 use crate::majority::Mandate;
 use crate::types::Peer;
@@ -75,6 +75,7 @@ impl Watcher {
             let moved = host.placement.as_ref().unwrap_or(&host.cache).events.changed.notified();
             let now = host.driver.now();
             self.update(now);
+            host.follow_member_drains();
             // Wakes at the end of a lease, because a short lease has a safety margin of less than a tick.
             let lease_end = host.roster.lock().next_lease_end(now);
             let pause = lease_end.map_or(TICK, |end| TICK.min(end - now));
@@ -162,6 +163,8 @@ impl Watcher {
         let has_actors = serves_actors && holds_any(&host.table.lock());
         let is_forked = serves_actors && host.table.lock().is_forked();
         let is_handing_over = host.table.lock().is_handing_over();
+        let drain = host.drain().filter(|_| has_actors);
+        let drain_timeout = drain.map(|drain| drain.end.saturating_sub(drain.start));
         let mut failures = host.failures.lock();
         if !is_handing_over {
             failures.handle_rest(now);
@@ -171,7 +174,7 @@ impl Watcher {
             declined: failures.declined(),
             has_actors,
             fails_starts: failures.fails_starts(),
-            is_forked,
+            standing: Standing { is_forked, drain_timeout },
         }
     }
 

@@ -127,14 +127,34 @@ pub(crate) struct Tenancy {
     pub(crate) has_actors: bool,
     /// True if the latest start of an actor there has failed.
     pub(crate) fails_starts: bool,
-    /// True while its side runs actors through a minority's takeover in which it took part. Release 0.1.3 neither sends
-    /// nor reads it, so it must end the message.
-    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "false_if_absent")]
-    pub(crate) is_forked: bool,
+    /// Release 0.1.3 neither sends nor reads it, so it must end the message.
+    #[serde(skip_serializing_if = "Standing::is_ordinary", deserialize_with = "default_if_absent")]
+    pub(crate) standing: Standing,
 }
 
-fn false_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
-    Ok(bool::deserialize(deserializer).unwrap_or(false))
+/// The parts of a [`Tenancy`] that are sent only in a takeover or a drain.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Standing {
+    /// True while the node's side runs actors through a minority's takeover in which it took part.
+    pub(crate) is_forked: bool,
+    /// The timeout of its drain, while it has actors. Release 0.1.4 neither sends nor reads it, so it must end the
+    /// message.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "default_if_absent")]
+    pub(crate) drain_timeout: Option<Duration>,
+}
+
+impl Standing {
+    fn is_ordinary(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+fn default_if_absent<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 /// Precedes a chunk of the state of an actor that has stopped. A chunk shorter than [`CHUNK_LEN`] is the last.
@@ -208,6 +228,9 @@ pub(crate) enum Control {
     /// Tells the owner that its side, which took over from the branch `before` as a minority, is now the majority.
     /// Needs the capability `ActorTurns`.
     Promote { partition: u32, before: u64 },
+    /// Asks for a directory of the receiver's leaving actors, with which the sender begins a state of this `origin`. It
+    /// follows `Done`, unless there is none. Needs the capability `ActorLists`.
+    List { partition: u32, origin: u64 },
 }
 
 /// The reply to a [`Control`].

@@ -265,10 +265,16 @@ impl Roster {
         tenancy.is_none_or(|tenancy| tenancy.fails_starts)
     }
 
-    /// See [`Tenancy::is_forked`].
+    /// See [`Standing::is_forked`](super::wire::Standing::is_forked).
     pub(super) fn has_forked_member(&self) -> bool {
         let mut tenancies = self.members.values().filter_map(|member| member.tenancy.as_ref());
-        tenancies.any(|tenancy| tenancy.is_forked)
+        tenancies.any(|tenancy| tenancy.standing.is_forked)
+    }
+
+    /// Returns the longest timeout among the members that drain their actors, or zero.
+    pub(super) fn longest_drain(&self) -> Duration {
+        let tenancies = self.members.values().filter_map(|member| member.tenancy.as_ref());
+        tenancies.filter_map(|tenancy| tenancy.standing.drain_timeout).max().unwrap_or_default()
     }
 
     /// Returns `true` if the member has sent a status without a payload, as release 0.1.2 does.

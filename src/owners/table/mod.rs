@@ -730,6 +730,13 @@ impl Table {
         }
     }
 
+    /// Records that a state with this `origin` lists all leaving actors of the partition.
+    pub(super) fn handle_actors_listed(&mut self, partition: u32, origin: u64) {
+        if let Some(slot) = self.slots.get_mut(&partition) {
+            slot.handle_actors_listed(origin);
+        }
+    }
+
     /// Records that a leaving actor's code has ended. Its state has yet to be handed over.
     pub(super) fn handle_actor_stopped(&mut self, partition: u32, token: u64) {
         if let Some(slot) = self.slots.get_mut(&partition) {

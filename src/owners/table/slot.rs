@@ -395,6 +395,13 @@ impl Slot {
         leaving.stopping += 1;
     }
 
+    /// Records that a state with this `origin` lists the leaving actors of all ownerships.
+    pub(super) fn handle_actors_listed(&mut self, origin: u64) {
+        for leaving in self.leaving.values_mut() {
+            leaving.listed_by = Some(origin);
+        }
+    }
+
     /// Counts a leaving actor as no longer running.
     pub(super) fn handle_actor_stopped(&mut self, token: u64) {
         if let Some(leaving) = self.leaving.get_mut(&token) {

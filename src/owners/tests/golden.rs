@@ -12,7 +12,7 @@ use crate::owners::roster::{OwnState, Roster};
 use crate::owners::table::{Support, Table};
 use crate::owners::wire::{
     ActorId, Answer, CHUNK_LEN, CallHead, CallId, Contents, Control, Envelope, Grant, Kind, Link, Outcome,
-    Receipt, Renewal, Report, Resume, Status, Tenancy,
+    Receipt, Renewal, Report, Resume, Standing, Status, Tenancy,
 };
 use crate::tests::golden::{assert_covers, check_heads, check_postcard, peer};
 
@@ -73,6 +73,7 @@ fn control_messages() {
         Control::Renew(renewal(Contents::Unchanged { version: 2 })),
         Control::ResumeSubstitute { resume, since: 8 },
         Control::Promote { partition: 3, before: 9 },
+        Control::List { partition: 3, origin: 9 },
     ];
     assert_covers::<Control>(&messages, &[]);
     assert_covers::<Kind>(&messages, &[]);
@@ -170,11 +171,22 @@ fn the_payload_of_a_status() {
 
 #[test]
 fn the_tenancy_of_a_forked_node() {
-    let tenancy = Tenancy { declined: [3].into(), has_actors: true, fails_starts: false, is_forked: true };
+    let standing = Standing { is_forked: true, drain_timeout: None };
+    let tenancy = Tenancy { declined: [3].into(), has_actors: true, fails_starts: false, standing };
     let bytes = postcard::to_stdvec(&tenancy).unwrap();
     // Release 0.1.3 reads three fields.
     assert_eq!(postcard::from_bytes(&bytes), Ok((vec![3_u32], true, false)));
     check_postcard("owners-tenancy", &[tenancy]);
+}
+
+#[test]
+fn the_tenancy_of_a_draining_node() {
+    let standing = Standing { is_forked: false, drain_timeout: Some(Duration::new(120, 5)) };
+    let tenancy = Tenancy { declined: [3].into(), has_actors: true, fails_starts: false, standing };
+    let bytes = postcard::to_stdvec(&tenancy).unwrap();
+    // Release 0.1.4 reads four fields.
+    assert_eq!(postcard::from_bytes(&bytes), Ok((vec![3_u32], true, false, false)));
+    check_postcard("owners-drain-timeout", &[tenancy]);
 }
 
 #[test]

@@ -32,6 +32,81 @@ async fn long_jobs_outlast_a_rollout() {
     assert!((2 * MINUTE..2 * MINUTE + 5 * SECOND).contains(&waited), "{waited:?}");
 }
 
+// Catches: actors that a drain moves between the remaining nodes, and that get only the default limits there.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn the_actors_that_a_drain_moves_between_other_nodes_get_its_time() {
+    for (save_time, job, timeout) in [(40, 0, 120), (0, 400, 600)] {
+        let mut cluster = Cluster { connections: 1000, ..Cluster::empty(ServiceConfig::new("documents")) };
+        for name in NODES {
+            cluster.join(name).await;
+        }
+        sleep(2 * SECOND).await;
+        call_all(&cluster.node("a"), 0..200, Command::Edit).await;
+        let _application = BusyApplication::in_virtual_time();
+        let on_a = cluster.keys_on("a");
+        let on_b = cluster.keys_on("b");
+        cluster.database.lock().save_time = save_time * SECOND;
+        cluster.database.lock().must_save = true;
+        send_all(&cluster.node("a"), 0..200, Command::Work(job * SECOND)).await;
+        sleep(SECOND).await;
+
+        cluster.node("c").graceful_shutdown(timeout * SECOND).await.unwrap();
+        sleep(MINUTE).await;
+        assert_eq!(cluster.edits(200).await, [(2, 200)].into());
+        let mut staying = on_a.iter().chain(&on_b);
+        assert!(staying.any(|key| cluster.starts(*key).len() > 1), "no actor has left a remaining node");
+    }
+}
+
+// Catches: the time of a drain that still counts for the moves of a later join.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_join_after_a_drain_has_the_default_limits() {
+    let mut cluster = Cluster::new(40).await;
+    cluster.node("c").graceful_shutdown(10 * MINUTE).await.unwrap();
+    sleep(SECOND).await;
+    cluster.database.lock().save_time = Duration::MAX;
+    cluster.database.lock().ignores_time = true;
+    let began = Instant::now();
+    until_started(&cluster.join("d").await).await;
+    assert!((30 * SECOND..35 * SECOND).contains(&began.elapsed()), "{:?}", began.elapsed());
+}
+
+// Catches: a takeover that waits for a busy actor, because the list of the moving actors has crashed with its owner.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_job_delays_no_other_key_when_the_next_owner_crashes() {
+    // The old node takes the partition over itself, or it is draining and a third node does.
+    for is_draining in [false, true] {
+        let mut cluster = Cluster::new(200).await;
+        let _application = BusyApplication::in_virtual_time();
+        cluster.join("d").await;
+        sleep(2 * SECOND).await;
+        let busy: Vec<i64> = cluster.keys_on("c").into_iter().step_by(2).collect();
+        let others: Vec<i64> = (0..400).filter(|key| !busy.contains(key)).collect();
+        send_all(&cluster.node("a"), busy.clone(), Command::Work(2 * MINUTE)).await;
+        sleep(SECOND / 10).await;
+        cluster.join("e").await;
+        let c = cluster.node("c");
+        let drain = is_draining.then(|| tokio::spawn(async move { c.drain(5 * MINUTE).await }));
+        sleep(3 * SECOND).await;
+        cluster.crash("e").await;
+
+        sleep(10 * SECOND).await;
+        let began = Instant::now();
+        call_all(&cluster.node("a"), others, Command::Read).await;
+        assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+        sleep(2 * MINUTE).await;
+        assert_eq!(
+            call_all(&cluster.node("a"), busy.clone(), Command::Read).await,
+            [(2, busy.len() as i64)].into()
+        );
+        assert!(busy.iter().any(|key| cluster.starts(*key).last() == Some(&Start::Partial(()))));
+        assert!(drain.is_none_or(|drain| drain.is_finished()));
+    }
+}
+
 /// Starts `keys` documents in one partition on one of two nodes. Returns the other node, and the owner with its guard.
 pub(super) async fn with_successor(config: ServiceConfig, keys: i64) -> (Cluster, Muster, (Muster, Serving)) {
     let mut cluster = Cluster::empty(config.partitions(1));
