@@ -1,7 +1,9 @@
 //! The manual, one topic per page.
 //!
-//! * [`rooms`]: a WebSocket chat on three processes. Start here.
+//! * [`concepts`]: nodes, groups and replicas, and which feature to choose. Start here.
+//! * [`rooms`]: a WebSocket chat on three processes.
 //! * [`inbox`]: receiving broadcasts if you serve the sockets yourself.
+//! * [`sending`]: streams of broadcasts, and requests to other nodes.
 //! * [`publishing`]: publishing from other processes over HTTP.
 #![cfg_attr(feature = "presence", doc = "* [`presence`]: the users who are online.")]
 #![cfg_attr(feature = "history", doc = "* [`history`]: ordered messages that clients can resume.")]
@@ -10,12 +12,15 @@
 #![cfg_attr(feature = "cache", doc = "* [`cache`]: shared data, counters and database rows.")]
 #![cfg_attr(feature = "cache", doc = "* [`strong`]: a linearizable cache.")]
 //! * [`failures`]: crashes, pauses and network splits.
+#![cfg_attr(feature = "cache", doc = "* [`zones`]: surviving the loss of a host or an availability zone.")]
 //! * [`timeouts`]: the timeouts, and how they depend on each other.
 #![cfg_attr(feature = "tcp-no-provider", doc = "* [`tcp`]: connecting machines directly.")]
 #![cfg_attr(feature = "tcp-no-provider", doc = "* [`security`]: shared secrets and TLS.")]
 #![cfg_attr(feature = "nats-no-provider", doc = "* [`nats`]: connecting through NATS.")]
 //! * [`own_transport`]: connecting over your own sockets.
 //! * [`operations`]: probes, rollouts, Kubernetes and metrics.
+//! * [`troubleshooting`]: causes and remedies, by symptom and by log line.
+//! * [`alerts`]: alert rules for Prometheus.
 //! * [`upgrade`]: upgrading a running cluster.
 //! * [`performance`]: measurements, and costs by cluster size.
 //! * [`clients`]: Phoenix, Supabase, Socket.IO and `EventSource` clients.
@@ -38,8 +43,16 @@ pub mod actors {
     //! [fencing-tokens]: crate::guide::owners#fencing-tokens
     //! [majority]: crate::guide::failures#the-majority
     //! [probes]: crate::guide::operations#probes
+    //! [simulation]: crate::guide::simulation
     //!
     #![doc = include_str!("actors.md")]
+}
+
+pub mod alerts {
+    //! [metrics]: crate::guide::operations#metrics
+    //! [troubleshooting]: crate::guide::troubleshooting
+    //!
+    #![doc = include_str!("alerts.md")]
 }
 
 #[cfg(feature = "cache")]
@@ -53,6 +66,7 @@ pub mod cache {
     //! [recovery]: crate::guide::failures#recovering-without-a-majority
     //! [shared-options]: crate::guide::upgrade#options-that-must-be-equal-on-all-nodes
     //! [strong]: crate::guide::strong
+    //! [zones]: crate::guide::zones
     //!
     #![doc = include_str!("cache.md")]
 }
@@ -63,6 +77,25 @@ pub mod clients {
     #![doc = include_str!("clients.md")]
 }
 
+pub mod concepts {
+    //! [`Muster`]: crate::Muster
+    //! [actors]: crate::guide::actors
+    //! [cache]: crate::guide::cache
+    //! [database]: crate::guide::actors#with-a-database
+    //! [failures]: crate::guide::failures
+    //! [history]: crate::guide::history
+    #![cfg_attr(feature = "nats-no-provider", doc = "[nats]: crate::guide::nats")]
+    //! [nats]: crate#cargo-features
+    //! [own_transport]: crate::guide::own_transport
+    //! [presence]: crate::guide::presence
+    //! [rooms]: crate::guide::rooms
+    //! [strong]: crate::guide::strong
+    #![cfg_attr(feature = "tcp-no-provider", doc = "[tcp]: crate::guide::tcp")]
+    //! [tcp]: crate#cargo-features
+    //!
+    #![doc = include_str!("concepts.md")]
+}
+
 pub mod dependencies {
     //! [`Muster`]: crate::Muster#tokio-runtime
     //!
@@ -71,10 +104,21 @@ pub mod dependencies {
 
 pub mod failures {
     //! [accept_loss]: crate::Muster::accept_loss
+    //! [actors-splits]: crate::actors#splits
+    //! [alerts]: crate::guide::alerts
+    //! [cache-splits]: crate::cache#network-splits-and-pauses
+    //! [concepts]: crate::guide::concepts
+    //! [database]: crate::guide::actors#with-a-database
+    //! [gaps]: crate::guide::inbox#gaps
+    //! [history-splits]: crate::history#network-splits
     //! [owners]: crate::guide::owners
+    //! [probes]: crate::guide::operations#probes
+    //! [resets]: crate::guide::history#resets
     //! [stalled]: crate::guide::cache#losing-too-many-replicas
+    //! [stopping]: crate::guide::operations#stopping-and-rollouts
     //! [strong]: crate::guide::strong
     //! [timeouts]: crate::guide::timeouts
+    //! [zones]: crate::guide::zones
     //!
     #![doc = include_str!("failures.md")]
 }
@@ -82,9 +126,9 @@ pub mod failures {
 #[cfg(feature = "history")]
 pub mod history {
     //! [`HistoryConfig`]: crate::history::HistoryConfig
+    //! [heal]: crate::guide::failures#a-split-and-its-heal
     //! [history-module]: crate::history
     //! [rooms]: crate::guide::rooms#4-enter-a-room
-    //! [split]: crate::guide::failures#a-split-and-its-heal
     //!
     #![doc = include_str!("history.md")]
 }
@@ -106,6 +150,10 @@ pub mod inbox {
 }
 
 pub mod internals {
+    //! [`actors/task.rs`]: ../../../src/muster_router/actors/task.rs.html
+    //! [`cache/operation/log/append.rs`]: ../../../src/muster_router/cache/operation/log/append.rs.html
+    //! [`cache/replica/primary.rs`]: ../../../src/muster_router/cache/replica/primary.rs.html
+    //! [`cache/replica/takeover.rs`]: ../../../src/muster_router/cache/replica/takeover.rs.html
     //! [`delivery/admission.rs`]: ../../../src/muster_router/delivery/admission.rs.html
     //! [`delivery/fanout.rs`]: ../../../src/muster_router/delivery/fanout.rs.html
     //! [`delivery/inline.rs`]: ../../../src/muster_router/delivery/inline.rs.html
@@ -122,12 +170,16 @@ pub mod internals {
     //! [`node/occupancy.rs`]: ../../../src/muster_router/node/occupancy.rs.html
     //! [`node/published.rs`]: ../../../src/muster_router/node/published.rs.html
     //! [`node/relay/completion.rs`]: ../../../src/muster_router/node/relay/completion.rs.html
+    //! [`node/relay/flow/mod.rs`]: ../../../src/muster_router/node/relay/flow/mod.rs.html
     //! [`node/relay/mod.rs`]: ../../../src/muster_router/node/relay/mod.rs.html
     //! [`node/relay/origin.rs`]: ../../../src/muster_router/node/relay/origin.rs.html
     //! [`node/relay/receiver.rs`]: ../../../src/muster_router/node/relay/receiver.rs.html
     //! [`node/relay/router.rs`]: ../../../src/muster_router/node/relay/router.rs.html
     //! [`node/routing.rs`]: ../../../src/muster_router/node/routing.rs.html
+    //! [`owners/table/choice.rs`]: ../../../src/muster_router/owners/table/choice.rs.html
+    //! [`presence/node/mod.rs`]: ../../../src/muster_router/presence/node/mod.rs.html
     //! [`ring.rs`]: ../../../src/muster_router/ring.rs.html
+    //! [concepts]: crate::guide::concepts
     //!
     #![doc = include_str!("internals.md")]
 }
@@ -143,10 +195,16 @@ pub mod nats {
 
 pub mod operations {
     //! [`Health`]: crate::Health
+    //! [alerts]: crate::guide::alerts
+    //! [apart]: crate::guide::failures#two-clusters-that-formed-apart
+    //! [crash]: crate::guide::failures#one-node-crashes
+    //! [log-lines]: crate::guide::troubleshooting#log-lines
     //! [majority]: crate::guide::failures#the-majority
     //! [recovery]: crate::guide::failures#recovering-without-a-majority
     //! [shared-options]: crate::guide::upgrade#options-that-must-be-equal-on-all-nodes
     //! [strong]: crate::guide::strong
+    //! [troubleshooting]: crate::guide::troubleshooting
+    //! [zones]: crate::guide::zones
     //!
     #![doc = include_str!("operations.md")]
 }
@@ -199,25 +257,28 @@ pub mod publishing {
 pub mod rooms {
     //! [`Config`]: crate::Config
     //! [`Muster`]: crate::Muster
-    //! [`Publisher`]: crate::Publisher
     #![cfg_attr(feature = "websocket", doc = "[`SocketOptions`]: crate::websocket::SocketOptions")]
     //! [`SocketOptions`]: crate#cargo-features
     #![cfg_attr(feature = "websocket", doc = "[`Sockets`]: crate::websocket::Sockets")]
     //! [`Sockets`]: crate#cargo-features
     //! [actors]: crate::guide::actors
     //! [cache]: crate::guide::cache
+    //! [concepts]: crate::guide::concepts
+    //! [exceptions]: crate::guide::failures#the-two-exceptions-to-the-guarantee
     //! [failures]: crate::guide::failures
     #![cfg_attr(feature = "websocket", doc = "[format]: crate::websocket::json")]
     //! [format]: crate#cargo-features
     //! [gaps]: crate::guide::inbox#gaps
     //! [history]: crate::guide::history
     //! [inbox]: crate::guide::inbox
+    //! [missing]: crate::guide::failures#missing-nodes
     //! [operations]: crate::guide::operations
     //! [presence]: crate::guide::presence
     //! [publishing]: crate::guide::publishing
-    //! [requests-module]: crate::requests
+    //! [requests]: crate::guide::sending#asking-other-nodes
     #![cfg_attr(feature = "tcp-no-provider", doc = "[security]: crate::guide::security")]
     //! [security]: crate#cargo-features
+    //! [streams]: crate::guide::sending#sending-a-stream
     #![cfg_attr(feature = "websocket", doc = "[websocket-module]: crate::websocket")]
     //! [websocket-module]: crate#cargo-features
     //!
@@ -230,6 +291,17 @@ pub mod security {
     //! [tcp-module]: crate::transport::tcp#security
     //!
     #![doc = include_str!("security.md")]
+}
+
+pub mod sending {
+    //! [`Publisher`]: crate::Publisher
+    //! [actors]: crate::guide::actors
+    //! [gaps]: crate::guide::inbox#gaps
+    //! [guarantees]: crate::guide::rooms#guarantees-and-limits
+    //! [requests-module]: crate::requests
+    //! [simulation]: crate::guide::simulation
+    //!
+    #![doc = include_str!("sending.md")]
 }
 
 pub mod simulation {
@@ -258,16 +330,51 @@ pub mod tcp {
 pub mod timeouts {
     //! [`Config`]: crate::Config
     //! [`LinkConfig`]: crate::transport::link::LinkConfig
+    //! [broken-link]: crate::guide::failures#one-link-breaks
+    //! [detection]: crate::guide::failures#how-a-failure-is-detected
     //! [failures]: crate::guide::failures
     //! [recovery]: crate::guide::failures#recovering-without-a-majority
     //!
     #![doc = include_str!("timeouts.md")]
 }
 
+pub mod troubleshooting {
+    //! [alerts]: crate::guide::alerts
+    //! [apart]: crate::guide::failures#two-clusters-that-formed-apart
+    //! [broken-link]: crate::guide::failures#one-link-breaks
+    //! [crash]: crate::guide::failures#one-node-crashes
+    //! [failing-actors]: crate::guide::actors#failing-code
+    //! [probes]: crate::guide::operations#probes
+    //! [recovery]: crate::guide::failures#recovering-without-a-majority
+    #![cfg_attr(feature = "tcp-no-provider", doc = "[refusals]: crate::guide::security#refused-connections")]
+    //! [refusals]: crate#cargo-features
+    //! [shared-options]: crate::guide::upgrade#options-that-must-be-equal-on-all-nodes
+    //! [sizing]: crate::guide::operations#sizing
+    //! [split]: crate::guide::failures#the-network-splits
+    //! [stalled]: crate::guide::cache#losing-too-many-replicas
+    //! [streams]: crate::guide::sending#sending-a-stream
+    //! [timeouts]: crate::guide::timeouts
+    //! [zone-warnings]: crate::guide::operations#zones
+    //! [zones]: crate::guide::zones
+    //!
+    #![doc = include_str!("troubleshooting.md")]
+}
+
 pub mod upgrade {
     //! [recovery]: crate::guide::failures#recovering-without-a-majority
     //!
     #![doc = include_str!("upgrade.md")]
+}
+
+#[cfg(feature = "cache")]
+pub mod zones {
+    //! [crash]: crate::guide::failures#one-node-crashes
+    //! [kubernetes]: crate::guide::operations#kubernetes
+    //! [majority]: crate::guide::failures#the-majority
+    //! [simulation]: crate::guide::simulation
+    //! [zone-warnings]: crate::guide::operations#zones
+    //!
+    #![doc = include_str!("zones.md")]
 }
 
 // Former pages, kept because module paths are public API.
