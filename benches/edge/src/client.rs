@@ -1,0 +1,210 @@
+//! One WebSocket client. A task records its deliveries and answers pings.
+
+use std::cell::{Cell, RefCell};
+use std::net::Ipv4Addr;
+use std::rc::Rc;
+use std::time::Instant;
+
+use anyhow::{Error, Result, bail, ensure};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::sync::Mutex;
+use tokio::task::spawn_local;
+
+use crate::check::{Delivery, Inbox};
+use crate::frame::{CLOSE, Frame, PING, PONG, Reader, TEXT};
+use crate::protocol::{Event, Protocol};
+
+const BUFFER_BYTES: usize = 16 << 10;
+
+/// The state that all clients of a measurement share.
+pub struct Tally {
+    /// The origin of all recorded times.
+    epoch: Instant,
+    joined: Cell<usize>,
+    delivered: Cell<usize>,
+    first_error: RefCell<Option<Error>>,
+}
+
+impl Tally {
+    pub fn new() -> Rc<Self> {
+        Rc::new(Self {
+            epoch: Instant::now(),
+            joined: 0.into(),
+            delivered: 0.into(),
+            first_error: None.into(),
+        })
+    }
+
+    /// The result would wrap after 71 minutes, which is far above the timeout of a measurement.
+    pub fn micros_at(&self, time: Instant) -> u32 {
+        (time - self.epoch).as_micros() as u32
+    }
+
+    pub fn joined(&self) -> usize {
+        self.joined.get()
+    }
+
+    pub fn delivered(&self) -> usize {
+        self.delivered.get()
+    }
+
+    /// Returns the first error of any client's task.
+    pub fn take_error(&self) -> Result<()> {
+        self.first_error.take().map_or(Ok(()), Err)
+    }
+
+    fn fail(&self, error: Error) {
+        self.first_error.borrow_mut().get_or_insert(error.context("a client failed"));
+    }
+}
+
+pub struct Client {
+    protocol: Protocol,
+    /// The lock keeps a pong out of a half-written text.
+    writer: Mutex<OwnedWriteHalf>,
+    inbox: RefCell<Inbox>,
+    tally: Rc<Tally>,
+}
+
+impl Client {
+    /// Returns after the handshake. The tally counts the client as joined when the server has greeted it.
+    pub async fn connect(
+        port: u16,
+        protocol: Protocol,
+        room: usize,
+        inbox: Inbox,
+        tally: Rc<Tally>,
+    ) -> Result<Rc<Self>> {
+        let socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
+        socket.set_nodelay(true)?;
+        let (input, mut writer) = socket.into_split();
+        let mut reader = Reader::new(input, BUFFER_BYTES);
+        writer.write_all(upgrade_request(&protocol.path(room)).as_bytes()).await?;
+        let head = String::from_utf8_lossy(reader.read_head().await?);
+        ensure!(head.starts_with("HTTP/1.1 101"), "the upgrade was refused: {}", head.trim_end());
+
+        let client = Rc::new(Self { protocol, writer: writer.into(), inbox: inbox.into(), tally });
+        if let Some(message) = protocol.first_message() {
+            client.send_message(message).await?;
+        }
+        client.spawn(async move |client| client.receive(reader).await);
+        Ok(client)
+    }
+
+    pub async fn send_text(&self, number: usize) -> Result<()> {
+        self.send_message(&self.protocol.encode_text(number)).await
+    }
+
+    pub fn take_inbox(&self) -> Inbox {
+        self.inbox.take()
+    }
+
+    async fn send_message(&self, message: &str) -> Result<()> {
+        self.send(Frame { opcode: TEXT, payload: message.as_bytes() }).await
+    }
+
+    async fn send(&self, frame: Frame<'_>) -> Result<()> {
+        let bytes = frame.encode_as_client()?;
+        Ok(self.writer.lock().await.write_all(&bytes).await?)
+    }
+
+    fn spawn(self: &Rc<Self>, task: impl AsyncFnOnce(Rc<Self>) -> Result<()> + 'static) {
+        let client = self.clone();
+        spawn_local(async move {
+            if let Err(error) = task(client.clone()).await {
+                client.tally.fail(error);
+            }
+        });
+    }
+
+    async fn receive(self: Rc<Self>, mut reader: Reader<OwnedReadHalf>) -> Result<()> {
+        loop {
+            let now_us = self.tally.micros_at(Instant::now());
+            while let Some(frame) = reader.next_frame()? {
+                self.handle_frame(frame, now_us)?;
+            }
+            reader.fill().await?;
+        }
+    }
+
+    /// Each answer gets a task of its own, so that reading goes on while a write is blocked.
+    fn handle_frame(self: &Rc<Self>, frame: Frame<'_>, now_us: u32) -> Result<()> {
+        match frame.opcode {
+            TEXT => match self.protocol.decode(frame.payload)? {
+                Event::Joined => self.tally.joined.update(|count| count + 1),
+                Event::Text { number, position } => self.record(number, position, now_us),
+                Event::Ping { answer } => self.spawn(async move |client| client.send_message(answer).await),
+                Event::Other => {}
+            },
+            PING => {
+                let payload = frame.payload.to_vec();
+                self.spawn(async move |client| client.send(Frame { opcode: PONG, payload: &payload }).await);
+            }
+            PONG => {}
+            CLOSE => bail!("the server closed the connection {}", describe_close(frame.payload)),
+            opcode => bail!("unexpected frame of type {opcode}"),
+        }
+        Ok(())
+    }
+
+    fn record(&self, text: u32, position: Option<&str>, arrival_us: u32) {
+        let mut inbox = self.inbox.borrow_mut();
+        inbox.deliveries.push(Delivery { text, arrival_us });
+        if let Some(position) = position {
+            inbox.positions.push(position.to_owned());
+        }
+        self.tally.delivered.update(|count| count + 1);
+    }
+}
+
+fn upgrade_request(path: &str) -> String {
+    format!(
+        "GET {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+         Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Version: 13\r\n\r\n"
+    )
+}
+
+fn describe_close(payload: &[u8]) -> String {
+    match payload.split_first_chunk() {
+        Some((code, reason)) => {
+            format!(
+                "with code {} and reason {:?}",
+                u16::from_be_bytes(*code),
+                String::from_utf8_lossy(reason)
+            )
+        }
+        None => "without a code".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tungstenite::Message;
+
+    use super::*;
+
+    #[test]
+    fn both_kinds_of_ping_are_answered() {
+        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let server = move || {
+            let (socket, _) = listener.accept().unwrap();
+            socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+            let mut socket = tungstenite::accept(socket).unwrap();
+            assert_eq!(socket.read().unwrap(), Message::text("40"));
+            socket.send(Message::Ping("7".into())).unwrap();
+            assert_eq!(socket.read().unwrap(), Message::Pong("7".into()));
+            socket.send(Message::text("2")).unwrap();
+            assert_eq!(socket.read().unwrap(), Message::text("3"));
+        };
+        crate::runtime().unwrap().block_on(async {
+            let server = tokio::task::spawn_blocking(server);
+            Client::connect(port, Protocol::SocketIo, 0, Inbox::default(), Tally::new()).await.unwrap();
+            server.await.unwrap();
+        });
+    }
+}

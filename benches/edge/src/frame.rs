@@ -1,0 +1,94 @@
+//! Reads and writes WebSocket frames, for the clients and for the limit.
+//!
+//! It uses only tungstenite's frame headers. A whole WebSocket stream would allocate for each message, and the load
+//! shares the machine with the servers.
+
+use std::io::Cursor;
+
+use anyhow::{Result, bail, ensure};
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tungstenite::protocol::frame::FrameHeader;
+use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
+
+pub const TEXT: OpCode = OpCode::Data(Data::Text);
+pub const PING: OpCode = OpCode::Control(Control::Ping);
+pub const PONG: OpCode = OpCode::Control(Control::Pong);
+pub const CLOSE: OpCode = OpCode::Control(Control::Close);
+/// A client must mask its frames. This key leaves the payload unchanged.
+const MASK: [u8; 4] = [0; 4];
+/// The most bytes of an HTTP head or of a frame's payload.
+const MAX_BYTES: usize = 64 << 10;
+
+pub struct Frame<'a> {
+    pub opcode: OpCode,
+    pub payload: &'a [u8],
+}
+
+impl Frame<'_> {
+    pub fn encode_as_client(&self) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.encode(Some(MASK), &mut bytes)?;
+        Ok(bytes)
+    }
+
+    pub fn append_as_server(&self, bytes: &mut Vec<u8>) -> Result<()> {
+        self.encode(None, bytes)
+    }
+
+    fn encode(&self, mask: Option<[u8; 4]>, bytes: &mut Vec<u8>) -> Result<()> {
+        let header = FrameHeader { opcode: self.opcode, mask, ..FrameHeader::default() };
+        header.format(self.payload.len() as u64, bytes)?;
+        bytes.extend_from_slice(self.payload);
+        Ok(())
+    }
+}
+
+/// Splits the input of a connection into an HTTP head and the frames that follow it.
+pub struct Reader<R> {
+    input: R,
+    buffer: Vec<u8>,
+    /// The bytes at the start of `buffer` that have been returned.
+    used: usize,
+}
+
+impl<R: AsyncRead + Unpin> Reader<R> {
+    pub fn new(input: R, buffer_bytes: usize) -> Self {
+        Self { input, buffer: Vec::with_capacity(buffer_bytes), used: 0 }
+    }
+
+    /// Must be the first call.
+    pub async fn read_head(&mut self) -> Result<&[u8]> {
+        loop {
+            if let Some(at) = self.buffer.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
+                self.used = at + 4;
+                return Ok(&self.buffer[..self.used]);
+            }
+            ensure!(self.buffer.len() <= MAX_BYTES, "an HTTP head is above {MAX_BYTES} bytes");
+            self.fill().await?;
+        }
+    }
+
+    /// Reads from the connection once. Its end is an error.
+    pub async fn fill(&mut self) -> Result<()> {
+        self.buffer.drain(..self.used);
+        self.used = 0;
+        let count = self.input.read_buf(&mut self.buffer).await?;
+        ensure!(count > 0, "the connection was closed");
+        Ok(())
+    }
+
+    /// Returns the next frame, if all of it has been read.
+    pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>> {
+        let mut cursor = Cursor::new(&self.buffer[self.used..]);
+        let Some((header, length)) = FrameHeader::parse(&mut cursor)? else { return Ok(None) };
+        ensure!(length <= MAX_BYTES as u64, "a frame of {length} bytes is above the limit of {MAX_BYTES}");
+        if !header.is_final || header.mask.is_some_and(|key| key != MASK) {
+            bail!("fragments and masking keys other than zero are not supported");
+        }
+        let start = self.used + cursor.position() as usize;
+        let end = start + length as usize;
+        let Some(payload) = self.buffer.get(start..end) else { return Ok(None) };
+        self.used = end;
+        Ok(Some(Frame { opcode: header.opcode, payload }))
+    }
+}
