@@ -37,7 +37,7 @@ impl Tally {
         })
     }
 
-    /// The result would wrap after 71 minutes, which is far above the timeout of a measurement.
+    /// The result would wrap after 71 minutes, which is above the longest timeout of a measurement.
     pub fn micros_at(&self, time: Instant) -> u32 {
         (time - self.epoch).as_micros() as u32
     }

@@ -14,6 +14,7 @@ mod system;
 mod table;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -29,6 +30,8 @@ use table::Line;
 
 /// The file descriptors that a process needs besides those of its clients.
 const SPARE_FILES: u64 = 100;
+/// A process that crashes closes its sockets before it has an exit status. This is the time allowed for that.
+const EXIT_DELAY: Duration = Duration::from_millis(500);
 
 fn main() -> ExitCode {
     match run() {
@@ -113,6 +116,9 @@ fn measure(system: &System, row: &Row, seconds: usize) -> Result<Sample> {
     let runtime = runtime()?;
     let mut servers = Servers::start(system, row)?;
     let sample = runtime.block_on(load::run(&servers, protocol, row, seconds));
+    if sample.is_err() {
+        std::thread::sleep(EXIT_DELAY);
+    }
     // A crash explains the load's error, so it is reported first.
     servers.ensure_running()?;
     sample
