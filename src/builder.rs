@@ -5,11 +5,14 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::config::{Config, input};
 use crate::driver::Driver;
 use crate::driver::extension::Extension;
 use crate::error::StartError;
 use crate::muster::Muster;
+use crate::requests::{HandlerFn, Handlers, Request};
 use crate::runtime::panics;
 use crate::transport::Transport;
 
@@ -44,6 +47,7 @@ pub struct MusterBuilder {
     scope: String,
     transport: Option<Arc<dyn Transport>>,
     config: Config,
+    handlers: Vec<(String, HandlerFn)>,
 }
 
 impl std::fmt::Debug for MusterBuilder {
@@ -82,7 +86,7 @@ impl Muster {
 
 impl MusterBuilder {
     fn new(scope: String) -> Self {
-        Self { scope, transport: None, config: Config::default() }
+        Self { scope, transport: None, config: Config::default(), handlers: Vec::new() }
     }
 
     /// Sets the transport that connects this node to its peers. A transport serves one scope at a time.
@@ -101,6 +105,38 @@ impl MusterBuilder {
     /// histories keep their replicas in different zones.
     pub fn zone(mut self, label: impl Into<String>) -> Self {
         self.config = self.config.zone(label);
+        self
+    }
+
+    /// Serves [requests](crate::requests) to `name` from the moment that this node joins until the scope stops.
+    ///
+    /// Unlike with [`Muster::serve`], no peer can find this node on the [ring](crate::guide::ring) without the handler.
+    /// `handler` is called in a new task for each request, possibly before [`start`](Self::start) has returned. If it
+    /// comes to hold a clone of the `Muster`, the scope runs until [`Muster::shutdown`] is called.
+    ///
+    /// `start` fails if the name is empty, longer than 255 bytes, given twice, or begins with `muster.`.
+    ///
+    /// # Examples
+    /// ```
+    /// # use std::time::Duration;
+    /// # use muster_router::{Muster, transport::memory::Network};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let muster = Muster::builder("rooms")
+    ///     .transport(Network::new().node("a"))
+    ///     .serve("shout", |request| async move { request.payload.to_ascii_uppercase() })
+    ///     .start()
+    ///     .await?;
+    /// assert_eq!(muster.request("a", "shout", "hello", Duration::from_secs(1)).await?, "HELLO");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn serve<F, R>(mut self, name: impl Into<String>, handler: F) -> Self
+    where
+        F: Fn(Request) -> R + Send + Sync + 'static,
+        R: Future<Output: Into<Bytes>> + Send + 'static,
+    {
+        self.handlers.push((name.into(), HandlerFn::new(handler)));
         self
     }
 
@@ -128,22 +164,23 @@ impl MusterBuilder {
     /// met its peers when this returns; see [`Muster::until`].
     ///
     /// # Errors
-    /// Returns a [`StartError`] if the scope name or an option is invalid, no transport was set, the
+    /// Returns a [`StartError`] if the scope name, an option or a handler's name is invalid, no transport was set, the
     /// runtime has no timers, or the transport fails to start. Nothing is left running in that case.
     ///
     /// # Cancel safety
     /// This method is cancel safe: if the future is dropped while the transport is starting, no scope is
     /// created, and a background task shuts the transport down.
     pub async fn start(self) -> Result<Muster, StartError> {
-        let Self { scope, transport, config } = self;
+        let Self { scope, transport, config, handlers } = self;
         if scope.is_empty() || scope.len() > MAX_SCOPE_LEN {
             return Err(StartError::ScopeLength { given: scope.len(), max: MAX_SCOPE_LEN });
         }
         config.validate()?;
+        let handlers = Handlers::new(handlers, config.max_payload_len)?;
         let Some(transport) = transport else { return Err(StartError::MissingTransport { scope }) };
         input::warn_if_padded("scope", &scope);
         check_timers()?;
-        Driver::start(scope, config, transport, extensions()).await.map(Muster::new)
+        Driver::start(scope, config, transport, extensions(handlers)).await.map(Muster::new)
     }
 }
 
@@ -159,7 +196,7 @@ fn check_timers() -> Result<(), StartError> {
 }
 
 /// Returns the layers above the router that this build includes. The scope calls them in this order.
-fn extensions() -> Vec<Box<dyn Extension>> {
+fn extensions(handlers: Handlers) -> Vec<Box<dyn Extension>> {
     vec![
         // Actors and services come before the caches, so that at shutdown their tasks have ended before the caches tell
         // the peers that they are closing.
@@ -173,7 +210,7 @@ fn extensions() -> Vec<Box<dyn Extension>> {
         Box::<crate::history::Histories>::default(),
         #[cfg(feature = "presence")]
         Box::<crate::presence::driver::Presences>::default(),
-        Box::<crate::requests::Handlers>::default(),
+        Box::new(handlers),
         Box::<crate::removals::Removals>::default(),
         #[cfg(feature = "websocket")]
         Box::<crate::websocket::metrics::Totals>::default(),

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::wire::{self, Address, Status, Timed};
 use super::{MAX_NAME_LEN, Outcomes, ServeError, is_reserved, request};
+use crate::config::ConfigError;
 use crate::driver::Driver;
 use crate::driver::accepted::{Accepted, Gauge, Held};
 use crate::driver::calls::answer_from_task;
@@ -53,6 +54,24 @@ pub struct Request {
 }
 
 type Function = dyn Fn(Request) -> Pin<Box<dyn Future<Output = Bytes> + Send>> + Send + Sync;
+
+/// An application's handler function.
+pub(crate) struct HandlerFn(Box<Function>);
+
+impl HandlerFn {
+    pub(crate) fn new<F, R>(handler: F) -> Self
+    where
+        F: Fn(Request) -> R + Send + Sync + 'static,
+        R: Future<Output: Into<Bytes>> + Send + 'static,
+    {
+        let handler = Arc::new(handler);
+        // The application's code runs only once the request's task polls the future.
+        Self(Box::new(move |request| {
+            let handler = handler.clone();
+            Box::pin(async move { handler(request).await.into() })
+        }))
+    }
+}
 
 struct Entry {
     function: Box<Function>,
@@ -120,7 +139,6 @@ pub(crate) fn refund_current_request() {
 }
 
 /// The handlers of one scope.
-#[derive(Default)]
 pub(crate) struct Handlers {
     state: Mutex<State>,
     /// The outcomes of the application's requests from this node.
@@ -143,7 +161,35 @@ struct State {
     farewells: Gauge,
 }
 
+impl State {
+    /// Adds a handler whose replies may have up to `max_reply_len` bytes. The name must be free.
+    fn insert(&mut self, name: String, function: Box<Function>, max_reply_len: usize) {
+        self.has_served_application |= !is_reserved(&name);
+        let entry = Entry { function, max_reply_len, used: Mutex::default(), alive: watch::Sender::new(()) };
+        self.entries.insert(name, Arc::new(entry));
+    }
+}
+
 impl Handlers {
+    /// Creates the handlers of a scope that has yet to start, from those that its builder was given.
+    pub(crate) fn new(initial: Vec<(String, HandlerFn)>, max_reply_len: usize) -> Result<Self, ConfigError> {
+        let mut state = State::default();
+        for (name, HandlerFn(function)) in initial {
+            let allowed = if !is_valid_length(&name) {
+                format!("a name of 1 to {MAX_NAME_LEN} bytes")
+            } else if is_reserved(&name) {
+                "a name that does not begin with \"muster.\"".to_owned()
+            } else if state.entries.contains_key(&name) {
+                "a name that no other handler has".to_owned()
+            } else {
+                state.insert(name, function, max_reply_len);
+                continue;
+            };
+            return Err(ConfigError::OutOfRange { option: "serve", given: format!("{name:?}"), allowed });
+        }
+        Ok(Self { state: Mutex::new(state), outcomes: Outcomes::default() })
+    }
+
     /// Returns the number of requests that the application's handlers are running.
     pub(crate) fn running(&self) -> usize {
         self.state.lock().application.all()
@@ -213,6 +259,10 @@ impl Handlers {
             state.tasks.spawn_on(task, &driver.runtime);
         }
     }
+}
+
+fn is_valid_length(name: &str) -> bool {
+    (1..=MAX_NAME_LEN).contains(&name.len())
 }
 
 /// Decodes a peer's request, and the name of its handler.
@@ -361,6 +411,9 @@ impl Muster {
     /// `handler` is called in a new task for each request, and its future returns the reply. If it holds a clone of
     /// this `Muster`, the scope runs until the guard is dropped or [`Muster::shutdown`] is called.
     ///
+    /// Peers can send requests as soon as this node has started, and get `NoSuchHandler` until this call. Use
+    /// [`MusterBuilder::serve`](crate::MusterBuilder::serve) for a handler that they expect on every node.
+    ///
     /// # Errors
     /// Returns a [`ServeError`] if the name is invalid or in use on this node, or if the scope has stopped.
     pub fn serve<F, R>(&self, name: impl Into<String>, handler: F) -> Result<Handler, ServeError>
@@ -372,12 +425,8 @@ impl Muster {
         if is_reserved(&name) {
             return Err(ServeError::Reserved { name });
         }
-        let handler = Arc::new(handler);
-        let in_task = move |request| {
-            let handler = handler.clone();
-            async move { handler(request).await.into() }
-        };
-        serve(self.driver(), name, self.driver().config.max_payload_len, in_task)
+        let HandlerFn(function) = HandlerFn::new(handler);
+        register(self.driver(), name, self.driver().config.max_payload_len, function)
     }
 }
 
@@ -395,10 +444,19 @@ where
     F: Fn(Request) -> R + Send + Sync + 'static,
     R: Future<Output = Bytes> + Send + 'static,
 {
-    if !(1..=MAX_NAME_LEN).contains(&name.len()) {
+    register(driver, name, max_reply_len, Box::new(move |request| Box::pin(handler(request))))
+}
+
+/// Adds a handler to a running scope.
+fn register(
+    driver: &Arc<Driver>,
+    name: String,
+    max_reply_len: usize,
+    function: Box<Function>,
+) -> Result<Handler, ServeError> {
+    if !is_valid_length(&name) {
         return Err(ServeError::NameLength { given: name.len() });
     }
-    let function: Box<Function> = Box::new(move |request| Box::pin(handler(request)));
     let mut state = driver.extension::<Handlers>().ok_or(ServeError::Stopped)?.state.lock();
     if state.closed || driver.is_stopped() {
         return Err(ServeError::Stopped);
@@ -406,8 +464,6 @@ where
     if state.entries.contains_key(&name) {
         return Err(ServeError::AlreadyServed { name });
     }
-    state.has_served_application |= !is_reserved(&name);
-    let entry = Entry { function, max_reply_len, used: Mutex::default(), alive: watch::Sender::new(()) };
-    state.entries.insert(name.clone(), Arc::new(entry));
+    state.insert(name.clone(), function, max_reply_len);
     Ok(Handler { driver: Arc::downgrade(driver), name })
 }

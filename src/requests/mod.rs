@@ -2,7 +2,8 @@
 //!
 //! A node [serves](crate::Muster::serve) a handler. A caller sends a [request](crate::Muster::request) to one node, or
 //! [to all holders](crate::Muster::request_group) of a group. Each request is sent once and runs at most once, and
-//! [`RequestError::may_have_run`] tells whether a failed one can be repeated safely.
+//! [`RequestError::may_have_run`] tells whether a failed one can be repeated safely. A handler that is
+//! [given to the builder](crate::MusterBuilder::serve) is served before any peer can ask for it.
 //!
 //! ```
 //! use std::time::Duration;
@@ -47,9 +48,8 @@ pub use call::Replies;
 pub(crate) use call::request_and_report;
 pub(crate) use call::{request, request_holders};
 pub use error::{RequestError, ServeError};
-pub(crate) use handlers::Handlers;
-pub(crate) use handlers::serve;
 pub use handlers::{Handler, Request};
+pub(crate) use handlers::{HandlerFn, Handlers, serve};
 pub(crate) use outcomes::Outcomes;
 
 /// The maximum length of a handler's name, in bytes.

@@ -220,3 +220,43 @@ async fn the_wait_for_a_disconnect_ends_with_its_link_or_its_scope() {
     a.shutdown().await;
     assert!(ends(last).await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_given_to_the_builder_serves_requests_that_arrive_during_the_start() {
+    let network = Network::new();
+    let [a, _b] = cluster(&network, ["a", "b"]).await;
+    // The start waits for the slow link to b, while a already has the node on its ring.
+    network.delay("b", "c", SECOND / 10..SECOND / 5);
+    let node = Muster::builder("rooms").transport(network.node("c")).serve("early", |_| async { "served" });
+    let has_started = std::cell::Cell::new(false);
+    let start = async {
+        let c = node.start().await.unwrap();
+        has_started.set(true);
+        sleep(SECOND / 100).await;
+        let late = c.serve("late", |_| async { "served" }).unwrap();
+        (c, late)
+    };
+    let ask = async {
+        a.until(MINUTE, |state| state.view.len() == 3).await.unwrap();
+        assert!(!has_started.get());
+        tokio::join!(a.request("c", "early", "", MINUTE), a.request("c", "late", "", MINUTE))
+    };
+    let ((c, _late), (early, late)) = tokio::join!(start, ask);
+    assert_eq!(early.unwrap(), "served");
+    assert!(matches!(late, Err(RequestError::NoSuchHandler { .. })), "{late:?}");
+    assert!(matches!(c.serve("early", |_| async { "" }), Err(ServeError::AlreadyServed { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_invalid_name_of_a_handler_fails_the_start_before_the_node_joins() {
+    let network = Network::new();
+    let long = "x".repeat(256);
+    for (name, rule) in
+        [("", "1 to 255"), (&long, "1 to 255"), ("muster.x", "begin with"), ("first", "no other")]
+    {
+        let node = Muster::builder("rooms").transport(network.node("a")).serve("first", |_| async { "" });
+        let error = node.serve(name, |_| async { "" }).start().await.unwrap_err().to_string();
+        assert!(error.contains(&format!("serve is {name:?}")) && error.contains(rule), "{error}");
+        assert_eq!(network.nodes(), []);
+    }
+}
