@@ -28,7 +28,10 @@ pub async fn duplicate_identity(harness: &dyn Harness) -> Verdict {
         timeout(harness.patience(), duplicate.start(Inbound::new(Arc::downgrade(&receiver), terms())));
     match started.await {
         Ok(Err(_)) => {}
-        Ok(Ok(peer)) => return Err(format!("{peer} started while {} was live", a.me)),
+        Ok(Ok(peer)) => {
+            let hint = "if that is intended, return false from Harness::refuses_duplicates";
+            return Err(format!("{peer} started while {} was live; {hint}", a.me));
+        }
         Err(_) => return Err("the second start did not return".to_owned()),
     }
     recorder.end(Ended::Shutdown);

@@ -2,7 +2,8 @@
 //!
 //! A [`Harness`] creates a network and the transports on it, and injects the faults that it supports.
 //! [`transport_conformance!`](crate::transport_conformance) generates two tests per rule from it: one on a
-//! current-thread runtime and one on a multi-thread runtime.
+//! current-thread runtime and one on a multi-thread runtime. A transport from `TcpBuilder::build_with` needs no harness
+//! of its own: `SocketHarness` (feature `tcp`) has every fault, and the [guide](crate::guide::own_transport) shows it.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -20,7 +21,7 @@
 //!     async fn transport(&self, node: &str) -> Arc<dyn Transport> {
 //!         Arc::new(self.0.node(node))
 //!     }
-//!     // Optional. A rule that needs an unsupported fault is skipped.
+//!     // Optional. A rule that needs an unsupported fault is skipped, and says so.
 //!     async fn crash(&self, node: &str) -> Result<(), Unsupported> {
 //!         self.0.crash(node);
 //!         Ok(())
@@ -31,7 +32,7 @@
 //! # fn main() {}
 //! ```
 //!
-//! The suite needs the feature `testing` of this crate, and `tokio` with `macros`, `rt-multi-thread` and
+//! The suite needs the feature `conformance` of this crate, and `tokio` with `macros`, `rt-multi-thread` and
 //! `time` among the dev-dependencies. `MUSTER_PEERS=1000` sets the number of nodes in [`many_peers`].
 //!
 //! Each rule is a plain async function, so a test can run one alone or show that a deliberately broken
@@ -45,7 +46,10 @@ mod load;
 mod nodes;
 mod recorder;
 mod sessions;
+#[cfg(feature = "tcp-no-provider")]
+mod sockets;
 
+use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -68,6 +72,8 @@ pub use sessions::{
     no_link_while_down_is_reported, nothing_for_an_earlier_life_reaches_the_next,
     nothing_of_a_closed_session_in_the_next, sessions_that_replace_one_another_share_no_frame,
 };
+#[cfg(feature = "tcp-no-provider")]
+pub use sockets::{SocketHarness, SocketNetwork};
 
 #[doc(inline)]
 pub use crate::transport_conformance;
@@ -118,14 +124,20 @@ pub trait Harness: Send + Sync + 'static {
     }
 
     /// Returns true if starting a second node under a running node's name fails at once. Return false if the
-    /// transport detects the duplicate only later.
+    /// transport detects the duplicate only later, or lets the later node take the name over, as the TCP transport
+    /// does. [`duplicate_identity`] is then skipped.
     fn refuses_duplicates(&self) -> bool {
         true
     }
 
-    /// Reports that a rule, or a part of one, was skipped. The default prints to standard error.
+    /// Reports that a rule, or a part of one, was skipped. The rule's test still passes.
+    ///
+    /// The default writes a line to standard error, which `cargo test` shows even without `--nocapture`. Panic here to
+    /// make a skipped rule fail.
     fn skipped(&self, rule: &str, why: &str) {
-        eprintln!("conformance: {rule} is skipped: {why}");
+        // The test runner would capture `eprintln!`, and discard it because the test passes.
+        let line = format!("conformance: {rule} is skipped: {why}\n");
+        let _ = std::io::stderr().write_all(line.as_bytes());
     }
 
     /// Breaks the connection between two nodes for less than the reconnect grace. No frame may be lost.

@@ -7,12 +7,16 @@ use std::sync::{Arc, Condvar, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Verdict;
 use crate::runtime::sync::Mutex;
 use crate::transport::{Frame, Receiver};
 use crate::types::{Incarnation, NodeId, Peer};
+
+/// Added to the message of a timeout that passed while frames were arriving.
+const SLOW_HINT: &str =
+    ", although frames were still arriving (does the sink wait for a round trip for each message?)";
 
 /// One call from a transport to its [`Receiver`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +56,7 @@ pub struct Log {
     reporting: BTreeSet<Peer>,
     /// The incarnation of each node that was last reported up.
     latest: BTreeMap<NodeId, Incarnation>,
+    last_frame_at: Option<Instant>,
     pub(super) ended: Option<Ended>,
 }
 
@@ -128,6 +133,7 @@ impl Log {
                     self.violation(format!("a frame of {peer} came while it was not up"));
                 }
                 *self.frames.entry(peer.clone()).or_default() += 1;
+                self.last_frame_at = Some(Instant::now());
             }
         }
         self.events.push((stamp, seen));
@@ -239,7 +245,14 @@ impl Recorder {
         };
         timeout(self.timeout, wait).await.unwrap_or_else(|_| {
             let seen = self.with(Log::summary);
-            Err(format!("{}: {what} did not happen within {:?}; seen: {seen}", self.name(), self.timeout))
+            let is_slow =
+                self.with(|log| log.last_frame_at.is_some_and(|at| at.elapsed() < self.timeout / 10));
+            let hint = if is_slow { SLOW_HINT } else { "" };
+            Err(format!(
+                "{}: {what} did not happen within {:?}{hint}; seen: {seen}",
+                self.name(),
+                self.timeout
+            ))
         })
     }
 

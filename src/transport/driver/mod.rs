@@ -347,10 +347,22 @@ impl LinkDriver {
     }
 
     /// Waits until a stop is requested.
-    #[cfg(any(feature = "tcp-no-provider", feature = "nats-no-provider"))]
     pub(crate) async fn stopping(&self) {
         // This cannot fail, because `self` owns the sender.
         let _ = self.stop.subscribe().wait_for(Option::is_some).await;
+    }
+
+    /// Awaits a step of the start that the application supplies. A stop cancels the step, because a shutdown waits
+    /// for the start.
+    pub(crate) async fn unless_stopped<T>(
+        &self,
+        step: impl Future<Output = Result<T, TransportError>>,
+    ) -> Result<T, TransportError> {
+        tokio::select! {
+            biased;
+            result = step => result,
+            () = self.stopping() => Err(stopped_during_start()),
+        }
     }
 
     /// Waits until all tasks have ended.

@@ -56,6 +56,9 @@ pub(super) async fn carry<R, W, E>(
         }
     };
     let both = async {
+        // No session may begin before the driver's task runs its timers, or for a start that may still fail. The wait
+        // cannot fail, because `shared` owns the sender.
+        let _ = shared.joined.subscribe().wait_for(|joined| *joined).await;
         tokio::select! {
             biased;
             () = write => {}

@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::dials::Dials;
@@ -28,6 +29,8 @@ pub(super) struct Shared {
     pub(super) resume_interval: Duration,
     /// The nodes whose dial attempt has ended since the last pass of the driver's task.
     pub(super) attempted: Mutex<Vec<NodeId>>,
+    /// True once the transport's `join` step has succeeded.
+    pub(super) joined: watch::Sender<bool>,
     pub(super) runtime: Handle,
     /// The transport's tasks, or `None` once the incarnation has stopped.
     pub(super) tasks: Mutex<Option<JoinSet<()>>>,
@@ -49,6 +52,7 @@ impl Shared {
             dials: Mutex::default(),
             resume_interval,
             attempted: Mutex::default(),
+            joined: watch::Sender::new(false),
             runtime: Handle::current(),
             tasks: Mutex::new(Some(JoinSet::new())),
         }

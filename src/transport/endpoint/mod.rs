@@ -28,7 +28,8 @@
 //!    minus [`MESSAGE_OVERHEAD`]. WebSocket libraries often allow 16 MiB. A message above the network's limit breaks
 //!    the connection on every retransmission. The value must exceed the scope's `max_payload_len` and be equal on all
 //!    nodes, and such a frame must take well under `ping_timeout` to send.
-//! 3. **Start.** Bind your listener, then call [`Endpoint::start`]. Do not dial before that. In its closure:
+//! 3. **Start.** Bind your listener, then call [`Endpoint::start`], or [`Endpoint::start_async`] if a step must await.
+//!    Do not dial before that. In its closure:
 //!    * register the node's name with your discovery, through a guard that removes it again, and fail if the name is
 //!      taken;
 //!    * spawn your tasks with [`Running::spawn`], so that they end with the incarnation;
@@ -40,6 +41,9 @@
 //!    With a longer period, an outage just below `reconnect_grace` can end a session. The call returns `None` while the
 //!    peer is connected or in back-off. Put a timeout on your own dial and handshake. If both ends dial, one connection
 //!    is closed, so it is cheaper to dial only from the lower name.
+//!
+//! While your network is down, report [`Problem::Offline`](super::Problem::Offline) through a clone of the [`Inbound`]
+//! handle, so that the node stops serving.
 //!
 //! An endpoint does not turn on [deferred sends](super::Transport::allows_deferred_sends), so the scope sends each
 //! broadcast under a node-wide lock.
@@ -54,6 +58,7 @@
 //! | a message limit below `max_frame` plus overhead | the connection breaks on the same frame forever | `large_and_empty_frames` |
 //! | an unbounded queue between endpoint and socket | memory grows when a peer stops reading | `back_pressure` |
 //! | a sink that reports a flush too early | the last frames of a burst are delayed or lost | `order_per_lane`, `down_after_the_last_frame` |
+//! | a sink that waits for one round trip for each message, as when it awaits a broker's reply to each publish | each frame costs a round trip; send without waiting, and collect the replies when the sink is flushed | timeouts in the tests of heavy load, such as `order_per_lane`, while frames are still arriving |
 //! | dropping a connection instead of closing it | frames in flight are lost | `down_after_the_last_frame` |
 //! | holding connections in tasks that `Running::spawn` did not start | they report events or keep the name after shutdown | `restart_on_the_same_value`, `shutdown_while_sending` |
 //! | letting a second node register a live name | the first is no longer dialled, and peers confuse the two | `duplicate_identity`, if `Harness::refuses_duplicates` is true |
@@ -73,7 +78,7 @@ mod io;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -164,6 +169,29 @@ impl Endpoint {
         J: FnOnce(Running) -> Result<N, TransportError>,
         N: IntoIterator<Item = NodeId>,
     {
+        self.start_async(inbound, |running| ready(join(running).map(Vec::from_iter))).await
+    }
+
+    /// Like [`Endpoint::start`], with a `join` that can await, for example to register with a discovery service or to
+    /// subscribe at a broker.
+    ///
+    /// Connections that are accepted or dialled meanwhile carry nothing until `join` has finished. The endpoint puts
+    /// no timeout on `join`, and its own timeouts begin afterwards.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`Endpoint::start`]. If `join` fails, the tasks that it has spawned are cancelled.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. Dropping the future drops that of `join`, and stops the new incarnation and its tasks. So does a
+    /// shutdown during `join`.
+    pub async fn start_async<J, F, N>(&self, inbound: Inbound, join: J) -> Result<Peer, TransportError>
+    where
+        J: FnOnce(Running) -> F,
+        F: Future<Output = Result<N, TransportError>>,
+        N: IntoIterator<Item = NodeId>,
+    {
         let (shared, alive) = self.slot.begin(|last| {
             let me = Peer::new(self.node.clone(), next_incarnation(None, last));
             let (driver, alive) = LinkDriver::new(me, inbound, self.config.clone());
@@ -177,7 +205,8 @@ impl Endpoint {
         let guard = StartGuard::new(|| shared.driver.stop(Stop::Abort));
         let tasks = Tasks(shared.clone());
         let others = |nodes: N| nodes.into_iter().filter(|node| *node != self.node).collect::<BTreeSet<_>>();
-        let known = match join(Running(shared.clone())).map(others) {
+        let joined = shared.driver.unless_stopped(join(Running(shared.clone()))).await.map(others);
+        let known = match joined {
             Ok(known) => known,
             Err(error) => {
                 drop(guard);
@@ -187,6 +216,7 @@ impl Endpoint {
         };
         let awaited = Awaited::new(known, shared.driver.now(), self.config.handshake_timeout);
         let run = driver::run(shared.clone(), EndpointIo { shared: shared.clone(), awaited }, alive.clone());
+        shared.joined.send_replace(true);
         tokio::spawn(async move {
             run.await;
             tasks.shutdown().await;

@@ -95,6 +95,8 @@ pub(super) struct Authenticated {
 /// Registers the connection with the mesh and spawns its reader and writer. At the connection limit, closes
 /// it and counts a refusal.
 pub(super) fn open(mesh: &Arc<Mesh>, alive: &TaskGuard, role: Role, authenticated: Authenticated) {
+    #[cfg(feature = "conformance")]
+    let Some(authenticated) = super::injection::intercept(&mesh.settings, authenticated) else { return };
     let Authenticated { peer, reading: io, writing, rest: buffer } = authenticated;
     // discovery ignores the unspecified address, so an unparsable one is never dialled or passed on
     let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));

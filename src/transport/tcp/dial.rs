@@ -19,6 +19,9 @@ use crate::runtime::panics::{Panicked, catch_future};
 use crate::transport::driver::{Event, TaskGuard};
 use crate::types::NodeId;
 
+const UNSPLIT_LIST: &str = "dial failed; lists of seeds are not split with build_with, \
+                            so if this is one, pass its addresses to `seeds`";
+
 /// Spawns the dial and lookup tasks of one run of the transport. `ours` is the identity that its handshakes claim.
 #[derive(Clone)]
 pub(super) struct Dialer {
@@ -97,7 +100,9 @@ impl Dialer {
                 tracing::debug!(me = %mesh.settings.node, %address, %error, "connect failed");
                 // No process listens at the address of a node that has stopped, or has yet to start.
                 let is_closed = error.kind() == io::ErrorKind::ConnectionRefused;
-                if !target.is_probe && !is_closed {
+                if self.is_unsplit_list(target) {
+                    mesh.log_custom(&address.to_string(), &error, UNSPLIT_LIST);
+                } else if !target.is_probe && !is_closed {
                     mesh.log_custom(&address.to_string(), &error, "dial failed");
                 }
                 mesh.counters.lock().failed_dials += 1;
@@ -126,6 +131,10 @@ impl Dialer {
             return Outcome::Answered(mesh.settings.node.clone());
         }
         mesh.counters.lock().failed_dials += 1;
+        // On a broker, a dial to nobody succeeds, and only the handshake fails.
+        if !listener::is_refusal(&reject) && self.is_unsplit_list(target) {
+            mesh.log_custom(&address.to_string(), &io::Error::other(reject.to_string()), UNSPLIT_LIST);
+        }
         if listener::is_refusal(&reject) {
             mesh.driver.push(Event::DialRefused { peer, reason: reject.to_string() });
         } else if reject == Reject::Closed && self.lacks_tls(address).await {
@@ -133,6 +142,11 @@ impl Dialer {
             mesh.driver.push(Event::DialRefused { peer, reason });
         }
         Outcome::Failed
+    }
+
+    /// Returns `true` if the target looks like a list of seeds, and has never led to a node.
+    fn is_unsplit_list(&self, target: &Target) -> bool {
+        target.node.is_none() && !target.is_probe && self.mesh.settings.looks_like_list(&target.address)
     }
 
     /// Passes the connection to the link layer, unless the peer's process already has a link to this node. The link

@@ -203,6 +203,8 @@ mod discovery;
 mod failing_names;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
+#[cfg(feature = "conformance")]
+mod injection;
 mod io;
 mod listener;
 mod load;
@@ -212,6 +214,7 @@ pub(crate) mod preamble;
 mod record;
 mod resolver;
 mod socket;
+mod start_hook;
 mod stats;
 pub(crate) mod tls;
 mod writer;
@@ -223,12 +226,15 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::net::TcpListener;
 
-use crate::transport::driver::{self, LinkDriver, Slot, StartGuard, Stop, TaskGuard, next_incarnation};
+use crate::runtime::sync::Mutex;
+use crate::transport::driver::{
+    self, Event, LinkDriver, Slot, StartGuard, Stop, TaskGuard, next_incarnation,
+};
 use crate::transport::{Frame, Inbound, SendError, Transport, TransportError};
 use crate::types::{NodeId, Peer};
 use builder::{HostPort, Network, Settings};
 use dial::Dialer;
-use discovery::{Address, AddressBook};
+use discovery::{Address, AddressBook, Endpoint};
 use mesh::Mesh;
 use network::Listener;
 use preamble::Preamble;
@@ -248,6 +254,8 @@ pub use tokio_rustls::rustls;
 pub struct TcpTransport {
     settings: Arc<Settings>,
     counters: Arc<Counters>,
+    /// The reason why the network is down, as the application has reported it. It outlasts a restart.
+    offline: Mutex<Option<String>>,
     slot: Slot<Mesh>,
 }
 
@@ -265,7 +273,12 @@ impl TcpTransport {
     }
 
     fn new(settings: Settings) -> Self {
-        Self { settings: Arc::new(settings), counters: Arc::default(), slot: Slot::new() }
+        Self {
+            settings: Arc::new(settings),
+            counters: Arc::default(),
+            offline: Mutex::default(),
+            slot: Slot::new(),
+        }
     }
 
     /// Returns the address that the transport listens on, or `None` if it is not running or comes from
@@ -290,6 +303,43 @@ impl TcpTransport {
             stats.connections = mesh.connections.lock().len();
         }
         stats
+    }
+
+    /// Reports that the network under this transport is down, for example that the connection to a broker is lost.
+    ///
+    /// Until [`report_online`](Self::report_online), the node is not ready and fails its `serving` check with
+    /// [`Problem::Offline`](super::Problem::Offline). The transport keeps its connections and goes on dialling. The
+    /// report also applies to later starts. To keep a handle for this call, give the scope an `Arc` of the transport.
+    pub fn report_offline(&self, reason: impl Into<String>) {
+        let reason = reason.into();
+        *self.offline.lock() = Some(reason);
+        self.publish_offline();
+    }
+
+    /// Ends a [`report_offline`](Self::report_offline).
+    pub fn report_online(&self) {
+        *self.offline.lock() = None;
+        self.publish_offline();
+    }
+
+    /// Passes the application's latest report to the running incarnation. The lock is held meanwhile, so that an
+    /// earlier report cannot overtake a later one.
+    fn publish_offline(&self) {
+        let offline = self.offline.lock();
+        if let Some(mesh) = self.slot.running() {
+            mesh.driver.push(Event::Offline(offline.clone()));
+        }
+    }
+
+    /// Awaits the application's step of the start, if there is one. Returns all seeds of this start.
+    async fn find_seeds(&self, driver: &LinkDriver) -> Result<Vec<Endpoint>, TransportError> {
+        let mut seeds = self.settings.seeds.clone();
+        if let Some(hook) = &self.settings.on_start {
+            let found = driver.unless_stopped(hook.run()).await?;
+            let invalid = |error| TransportError::Failed { reason: format!("on_start: {error}") };
+            seeds.extend(self.settings.parse_seeds(&found).map_err(invalid)?);
+        }
+        Ok(seeds)
     }
 
     /// Creates the shared state of a new run of the transport, under a higher incarnation number. Fails if the
@@ -333,8 +383,8 @@ impl Transport for TcpTransport {
         self.settings.link.max_frame
     }
 
-    /// Binds the listen address, and returns when every known address has been tried once or
-    /// [`DiscoveryOptions::settle_within`] has elapsed. If no seed has answered by then, discovery settles
+    /// Binds the listen address, awaits [`TcpBuilder::on_start`], and returns when every known address has been tried
+    /// once or [`DiscoveryOptions::settle_within`] has elapsed. If no seed has answered by then, discovery settles
     /// later: with the first answer, or after [`Inbound::singleton_timeout`].
     ///
     /// # Cancel safety
@@ -357,7 +407,9 @@ impl Transport for TcpTransport {
                 (Listener::Tcp(listener), advertise.unwrap_or(local).into())
             }
         };
-        launch(&mesh, alive, listener, advertise).map_err(failed)?;
+        let seeds = self.find_seeds(&mesh.driver).await?;
+        self.publish_offline();
+        launch(&mesh, alive, listener, advertise, seeds).map_err(failed)?;
         guard.started(&mesh.driver).await
     }
 
@@ -433,7 +485,13 @@ async fn bind(
 }
 
 /// Spawns the listener and the driver task of a new incarnation.
-fn launch(mesh: &Arc<Mesh>, alive: TaskGuard, listener: Listener, advertise: Address) -> Result<(), String> {
+fn launch(
+    mesh: &Arc<Mesh>,
+    alive: TaskGuard,
+    listener: Listener,
+    advertise: Address,
+    seeds: Vec<Endpoint>,
+) -> Result<(), String> {
     let random =
         || getrandom::u64().map_err(|error| format!("the system's random generator failed: {error}"));
     let settings = &mesh.settings;
@@ -447,7 +505,7 @@ fn launch(mesh: &Arc<Mesh>, alive: TaskGuard, listener: Listener, advertise: Add
     let config = discovery::Config {
         me,
         advertise,
-        seeds: settings.seeds.clone(),
+        seeds,
         dns: settings.dns.clone(),
         options: settings.discovery.clone(),
         resume_interval: settings.link.resume_interval(),

@@ -23,11 +23,18 @@ pub(super) struct Custom {
     /// Locked by the accept loop of the running transport. `None` once the stream has ended.
     incoming: tokio::sync::Mutex<Option<Incoming>>,
     dial: Box<dyn Fn(String) -> Dial + Send + Sync>,
+    #[cfg(feature = "conformance")]
+    pub(super) interceptor: std::sync::OnceLock<super::injection::Interceptor>,
 }
 
 impl Custom {
     pub(super) fn new(incoming: Incoming, dial: impl Fn(String) -> Dial + Send + Sync + 'static) -> Self {
-        Self { incoming: Some(incoming).into(), dial: Box::new(dial) }
+        Self {
+            incoming: Some(incoming).into(),
+            dial: Box::new(dial),
+            #[cfg(feature = "conformance")]
+            interceptor: std::sync::OnceLock::new(),
+        }
     }
 
     /// Returns the next connection, or `None` if the stream has ended. A panic ends the stream.

@@ -18,8 +18,8 @@ pub(super) type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 /// A connection for [`TcpBuilder::build_with`](super::TcpBuilder::build_with). It must deliver data in order
 /// and without gaps until it breaks.
 pub struct Socket {
-    pub(super) reading: ReadHalf,
-    pub(super) writing: WriteHalf,
+    pub(crate) reading: ReadHalf,
+    pub(crate) writing: WriteHalf,
     pub(super) ip: Option<IpAddr>,
 }
 

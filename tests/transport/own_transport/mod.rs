@@ -1,6 +1,8 @@
 //! Runs the conformance suite on `own_transport/channels.rs`, the transport on an `Endpoint` that the
 //! `own_transport` guide refers to.
 
+mod broker;
+
 use std::future::Future;
 use std::task::Poll;
 
@@ -105,4 +107,15 @@ async fn an_outage_up_to_the_grace_loses_no_broadcast() {
             crate::outages::assert_loses_nothing(&nodes, outage, &set_down).await;
         }
     }
+}
+
+#[test]
+fn the_guide_shows_the_trait() {
+    let definition = |text: &'static str| {
+        let (_, rest) = text.split_once("pub trait Transport").unwrap();
+        let lines = rest.lines().take_while(|line| *line != "}");
+        lines.filter(|line| !line.is_empty() && !line.contains("///")).collect::<Vec<_>>()
+    };
+    let guide = definition(include_str!("../../../src/guide/own_transport.md"));
+    assert_eq!(guide, definition(include_str!("../../../src/transport/mod.rs")));
 }

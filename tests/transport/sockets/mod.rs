@@ -1,8 +1,8 @@
 //! Transports from `TcpBuilder::build_with`, on an in-process network and a paused clock.
 
+mod application;
+mod harness;
 mod proxied;
-#[cfg(unix)]
-mod relayed;
 #[cfg(unix)]
 mod unix;
 mod warnings;

@@ -107,3 +107,17 @@ async fn a_peer_that_begins_a_new_session_is_not_reported_as_lost() {
     assert_eq!(logs.lines(&["lost a peer", "me=a"]).len(), 1);
     assert_eq!(logs.lines(&["lost a peer", "me=b"]), [""; 0]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_dial_of_a_list_of_seeds_says_that_lists_are_not_split() {
+    let (net, logs) = (Net::default(), logs());
+    // Nothing listens at the first two lists. At the third, as on a broker, the dial succeeds and nobody answers.
+    let (broker, _unanswered) = mpsc::channel(64);
+    net.listeners.lock().insert("/a;/b".into(), broker);
+    for (node, seed, hints) in [("p", "/a,/b", 1), ("q", "/a /b", 1), ("r", "/a;/b", 1), ("s", "/a", 0)] {
+        let _node = net.start(builder(node).advertise(format!("/{node}")).seed(seed)).await;
+        wait(20).await;
+        let lines = logs.lines(&[&format!("me={node}"), seed, "lists of seeds are not split"]);
+        assert_eq!(lines.len(), hints, "{:#?}", logs.lines(&[]));
+    }
+}

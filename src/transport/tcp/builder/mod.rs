@@ -19,6 +19,7 @@ use super::discovery::{Address, DiscoveryOptions, Endpoint, GossipOptions};
 use super::network::Custom;
 use super::resolver::Resolver;
 use super::socket::Socket;
+use super::start_hook::StartHook;
 use super::tls::TlsOptions;
 use crate::config::input;
 use crate::transport::address::normalize;
@@ -219,6 +220,7 @@ pub(super) struct Settings {
     /// Replaces the clock as the source of incarnation numbers.
     pub(super) incarnation: Option<Incarnation>,
     pub(super) seeds: Vec<Endpoint>,
+    pub(super) on_start: Option<StartHook>,
     pub(super) dns: Vec<(Endpoint, Duration)>,
     pub(super) discovery: DiscoveryOptions,
     pub(super) gossip: Option<GossipOptions>,
@@ -239,6 +241,22 @@ impl Settings {
             Network::Custom { sockets, .. } => Some(sockets),
         }
     }
+
+    /// Parses seeds that were found during a start, by the rules for those given to the builder.
+    pub(super) fn parse_seeds(&self, seeds: &[String]) -> Result<Vec<Endpoint>, TcpConfigError> {
+        match &self.network {
+            Network::Tcp { .. } => endpoints("seed", seeds),
+            Network::Custom { .. } => text_seeds(seeds),
+        }
+    }
+
+    /// Returns `true` if `address` is on the application's network and looks like a list. A separator that also occurs
+    /// in this node's own address is taken to be part of that network's addresses.
+    pub(super) fn looks_like_list(&self, address: &Address) -> bool {
+        let Network::Custom { advertise, .. } = &self.network else { return false };
+        let own = advertise.to_string();
+        address.to_string().chars().any(|c| is_separator(c) && !own.contains(c))
+    }
 }
 
 /// Configures a [`TcpTransport`]. Created by [`TcpTransport::builder`].
@@ -252,6 +270,7 @@ pub struct TcpBuilder {
     listen: Option<String>,
     advertise: Option<String>,
     seeds: Vec<String>,
+    on_start: Option<StartHook>,
     dns: Vec<(String, Duration)>,
     discovery: DiscoveryOptions,
     gossip: Option<GossipOptions>,
@@ -271,6 +290,7 @@ impl TcpBuilder {
             listen: None,
             advertise: None,
             seeds: Vec::new(),
+            on_start: None,
             dns: Vec::new(),
             discovery: DiscoveryOptions::default(),
             gossip: None,
@@ -322,6 +342,7 @@ impl TcpBuilder {
     ///
     /// `address` may also be a list, as from an environment variable or a file: addresses separated by
     /// commas, semicolons or whitespace, with `#` comments. Each may be quoted or begin with `tcp://`.
+    /// [`build_with`](Self::build_with) does not split lists, because its addresses may contain those characters.
     pub fn seed(mut self, address: impl Into<String>) -> Self {
         self.seeds.push(address.into());
         self
@@ -330,6 +351,32 @@ impl TcpBuilder {
     /// Adds several seeds. See [`TcpBuilder::seed`].
     pub fn seeds<S: Into<String>>(mut self, addresses: impl IntoIterator<Item = S>) -> Self {
         self.seeds.extend(addresses.into_iter().map(Into::into));
+        self
+    }
+
+    /// Sets a step that each start awaits before its first dial, such as registering with a discovery service or
+    /// subscribing at a broker. The step returns further [seeds](Self::seed) for this start, or none.
+    ///
+    /// Peers that connect meanwhile wait until the step has finished. If it fails, so does the start. The transport
+    /// puts no timeout on the step, and drops its future if the start is cancelled. A later call replaces the step.
+    ///
+    /// # Examples
+    /// ```
+    /// # use muster_router::transport::tcp::TcpTransport;
+    /// # async fn register(_: &str) -> std::io::Result<()> { Ok(()) }
+    /// # async fn registered() -> std::io::Result<Vec<String>> { Ok(Vec::new()) }
+    /// let builder = TcpTransport::builder("b").advertise("/run/chat/b").on_start(|| async {
+    ///     // In this order, at least one of two nodes that start together finds the other.
+    ///     register("/run/chat/b").await?;
+    ///     registered().await
+    /// });
+    /// ```
+    pub fn on_start<F, A>(mut self, step: F) -> Self
+    where
+        F: Fn() -> A + Send + Sync + 'static,
+        A: Future<Output = io::Result<Vec<String>>> + Send + 'static,
+    {
+        self.on_start = Some(StartHook::new(step));
         self
     }
 
@@ -433,7 +480,8 @@ impl TcpBuilder {
     ///
     /// `incoming` yields the connections that peers open to this node. `dial` opens one to an address: a seed,
     /// or the address that another node advertises. Each [`seed`](Self::seed) and the required
-    /// [`advertise`](Self::advertise) is one address of up to 270 bytes, which `dial` gets unchanged.
+    /// [`advertise`](Self::advertise) is one address of up to 270 bytes, which `dial` gets unchanged. Lists are not
+    /// split, so pass several addresses to [`seeds`](Self::seeds).
     ///
     /// | subject | rule |
     /// |---|---|
@@ -441,6 +489,8 @@ impl TcpBuilder {
     /// | Message size | At most `Socket::MAX_MESSAGE` (16 KiB), whatever the size of a frame. Set your library's limit to that, because it buffers messages from unauthenticated peers. |
     /// | Addresses | Any text of up to 270 bytes without control characters. Each node advertises one, which all others must be able to dial. Addresses are sent to peers before authentication and are logged, so keep credentials out of them. |
     /// | Discovery | One reachable seed is enough: nodes tell each other their peers' addresses, and redial those without the seed. A node that is its own only seed restarts alone until a peer dials it, so list several, or a load balancer in front of all nodes.  |
+    /// | Start | [`on_start`](Self::on_start) awaits a registration or a subscription before the first dial. |
+    /// | Outages | [`TcpTransport::report_offline`] stops the node from serving while you know that the network is down. |
     /// | Security | `build_with` requires `.secret(..)` or `.insecure()`. The secret does not encrypt; for that, supply encrypted connections, such as `wss://`. |
     /// | Limits | `TcpLimits` apply. The limit per IP address counts only sockets with a `Socket::peer_ip`. Behind a proxy, pass the client's address or none. |
     /// | Not available | `listen`, `dns`, `tls` and `gossip`. All nodes of a cluster must use `build_with`. |
@@ -450,6 +500,7 @@ impl TcpBuilder {
     /// |---|---|
     /// | A dial fails, panics or exceeds `TcpLimits::connect_timeout`. | One warning per address and cause. The address is dialled again, with backoff. |
     /// | A dial fails with `ErrorKind::ConnectionRefused`. | No warning, because every start and rollout causes this. The address is dialled again. If the peer's session then ends, it is reported as dead, so use this kind only if no process listens. |
+    /// | A dial fails in any way, and its seed looks like a list. | One warning per address and cause, which says that lists are not split. |
     /// | The incoming stream yields an error. | One warning per cause. The stream is polled again after 50 ms. |
     /// | The incoming stream ends or panics. | A warning. The node keeps its connections and still dials. |
     /// | A peer sends garbage or has another secret. | That connection is closed, counted in `TcpStats::refused` and logged once. |
@@ -481,8 +532,7 @@ impl TcpBuilder {
             return Err(TcpConfigError::Missing { option: "advertise", why });
         };
         let advertise = text_address("advertise", advertise)?;
-        let seeds = self.seeds.iter().map(|seed| text_address("seed", seed).map(Endpoint::Text));
-        let seeds = seeds.collect::<Result<_, _>>()?;
+        let seeds = text_seeds(&self.seeds)?;
         if self.secret.is_none() && !self.insecure {
             let why = "set one, or call .insecure() if only trusted nodes can connect";
             return Err(TcpConfigError::Missing { option: "secret", why });
@@ -545,6 +595,7 @@ impl TcpBuilder {
             allow_non_loopback: self.allows_non_loopback(),
             network,
             seeds,
+            on_start: self.on_start,
             dns,
             discovery: self.discovery,
             gossip: self.gossip,
@@ -566,13 +617,18 @@ fn bare(text: &str) -> &str {
     }
 }
 
+/// Returns `true` for a character that separates the addresses of a list.
+fn is_separator(c: char) -> bool {
+    c.is_whitespace() || c == ',' || c == ';'
+}
+
 /// Parses lists of addresses. Lists without any address are refused: they usually come from an unset
 /// variable, and the node would silently start alone.
 fn endpoints(option: &'static str, lists: &[String]) -> Result<Vec<Endpoint>, TcpConfigError> {
     let lines = lists.iter().flat_map(|list| list.split(['\n', '\r']));
     let words = lines.flat_map(|line| {
         let code = line.split_once('#').map_or(line, |(code, _)| code);
-        code.split(|c: char| c.is_whitespace() || c == ',' || c == ';')
+        code.split(is_separator)
     });
     let addresses: Vec<&str> = words.map(bare).filter(|word| !word.is_empty()).collect();
     if addresses.is_empty()
@@ -594,9 +650,13 @@ fn endpoint(option: &'static str, text: &str) -> Result<Endpoint, TcpConfigError
 
 /// Validates an address for `build_with`. It is opaque text that only the application's dial function interprets.
 fn text_address(option: &'static str, text: &str) -> Result<Address, TcpConfigError> {
-    let allowed = "an address of 1 to 270 bytes, without control characters";
+    let allowed = "one address of 1 to 270 bytes, without control characters";
     let address = Address::Text(text.into());
     if address.is_usable() { Ok(address) } else { Err(invalid(option, text, allowed)) }
+}
+
+fn text_seeds(seeds: &[String]) -> Result<Vec<Endpoint>, TcpConfigError> {
+    seeds.iter().map(|seed| text_address("seed", seed).map(Endpoint::Text)).collect()
 }
 
 /// Parses the list of names of one `dns` call, and pairs each with the lookup interval `every`.
