@@ -54,6 +54,9 @@ impl Default for RingConfig {
 
 /// A consistent-hash ring of nodes. Cloning is cheap.
 ///
+/// [`Muster::ring`](crate::Muster::ring) returns that of a running cluster, and the [guide](crate::guide::ring) places
+/// a cache on it.
+///
 /// ```
 /// use muster_router::{NodeId, Ring, RingConfig};
 /// let nodes = ["a", "b", "c"].map(|name| NodeId::new(name).unwrap());

@@ -1,6 +1,7 @@
-//! The manual: its links, the servers of the rooms and inbox guides, and the defaults in the table of timeouts.
+//! The manual: its links, the programs of the rooms, inbox and ring guides, and the defaults in the table of timeouts.
 
 mod inbox;
 mod links;
+mod ring;
 mod rooms;
 mod timeouts;
