@@ -128,3 +128,16 @@ pub struct HistoryPage {
     /// True if the group continues beyond `next` in that direction.
     pub has_more: bool,
 }
+
+/// The result of [`History::publish_if_new`](super::History::publish_if_new).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Published {
+    /// The position of the first message with the key.
+    pub position: Position,
+    /// True if the group already had a message with the key, so that the payload was dropped.
+    ///
+    /// During a network split, a key can be new on both sides. A call that is in flight at the heal can find its own
+    /// message, and then reports a repeat.
+    pub is_repeat: bool,
+}

@@ -232,7 +232,7 @@ use crate::types::Group;
 pub use config::HistoryConfig;
 use cursor::Cursor;
 pub use error::HistoryError;
-pub use event::{HistoryEvent, HistoryMessage, HistoryPage, Reset, ResetCause, Start};
+pub use event::{HistoryEvent, HistoryMessage, HistoryPage, Published, Reset, ResetCause, Start};
 pub(crate) use extension::Histories;
 pub use groups::HistoryGroups;
 pub use position::{ParsePositionError, Position};
@@ -340,12 +340,13 @@ impl History {
         payload: impl Into<Bytes>,
     ) -> Result<Position, HistoryError> {
         let result = publisher::publish(&self.0, group.into(), None, payload.into()).await;
-        coop::spend_on_error(result).await
+        Ok(coop::spend_on_error(result).await?.position)
     }
 
     /// Publishes like [`History::publish`], unless a message with this idempotency key was appended to
     /// `group` within [`HistoryConfig::idempotency_window`]. Then it returns the position of that message,
     /// whatever its payload. All callers share a group's keys, so a key must be unique among all senders.
+    /// [`History::publish_if_new`] also tells which of the two has happened.
     ///
     /// A retry can append again if the key, or the record of the node's last append, was evicted.
     ///
@@ -362,6 +363,37 @@ impl History {
         key: impl AsRef<[u8]>,
         payload: impl Into<Bytes>,
     ) -> Result<Position, HistoryError> {
+        Ok(self.publish_if_new(group, key, payload).await?.position)
+    }
+
+    /// Publishes like [`History::publish_once`], and tells whether the key was a repeat.
+    ///
+    /// # Errors
+    /// The same as [`History::publish_once`].
+    ///
+    /// # Cancel safety
+    /// As for [`History::publish_once`].
+    ///
+    /// # Examples
+    /// ```
+    /// # use muster_router::{Muster, transport::memory::Network};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let muster = Muster::builder("chat").transport(Network::new().node("a")).start().await?;
+    /// let history = muster.history("rooms").await?;
+    /// let first = history.publish_if_new("orders", "order-42", "paid").await?;
+    /// let second = history.publish_if_new("orders", "order-42", "refunded").await?;
+    /// assert!(!first.is_repeat && second.is_repeat);
+    /// assert_eq!(second.position, first.position);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn publish_if_new(
+        &self,
+        group: impl Into<Group>,
+        key: impl AsRef<[u8]>,
+        payload: impl Into<Bytes>,
+    ) -> Result<Published, HistoryError> {
         let key = key.as_ref();
         if !(1..=MAX_KEY_LEN).contains(&key.len()) {
             coop::spend().await;
@@ -418,7 +450,7 @@ impl History {
         let group = group.into();
         let tag = coop::spend_on_error(self.0.check(&group, start)).await?;
         let from = if let Start::After(position) = start { position.mark.next() } else { u64::MAX };
-        let mut page = self.0.read(&group, from).await?;
+        let mut page = self.0.read_at_most(&group, from, limit as u64).await?;
         let mut cursor = Cursor::new(start, tag, &page, self.0.config.rules);
         let mut reset = None;
         let mut messages = Vec::new();
@@ -434,7 +466,10 @@ impl History {
                     next = cursor.position();
                     break;
                 }
-                None => page = self.0.read(&group, cursor.mark().next()).await?,
+                None => {
+                    let wanted = (limit - messages.len()) as u64;
+                    page = self.0.read_at_most(&group, cursor.mark().next(), wanted).await?;
+                }
             }
             next = cursor.position();
         }

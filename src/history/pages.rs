@@ -75,7 +75,7 @@ async fn read_range(
     let mut next = offsets.start;
     let mut messages = Vec::new();
     loop {
-        let page = shared.read(group, next).await?;
+        let page = shared.read_at_most(group, next, offsets.end.saturating_sub(next)).await?;
         if page.start > next && !offsets.is_empty() {
             first = page.start;
             messages = Vec::new();

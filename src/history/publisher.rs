@@ -12,10 +12,10 @@ use tokio::time::timeout;
 
 use super::extension::Histories;
 use super::notice::{Batch, Notice, broadcast};
-use super::queues::{Call, Pushed};
+use super::queues::{Call, Placed, Pushed};
 use super::shared::Shared;
-use super::{HistoryError, MAX_PAYLOAD_LEN, Position, Start};
-use crate::cache::operation::log::{Action, Append, Appended, LogCommand, LogResult, Mark};
+use super::{HistoryError, MAX_PAYLOAD_LEN, Position, Published, Start};
+use crate::cache::operation::log::{Action, Append, Appended, LogCommand, LogResult};
 use crate::cache::{Applied, CacheError};
 use crate::types::Group;
 
@@ -27,7 +27,7 @@ pub(super) async fn publish(
     group: Group,
     key: Option<Bytes>,
     payload: Bytes,
-) -> Result<Position, HistoryError> {
+) -> Result<Published, HistoryError> {
     let tag = shared.check(&group, Start::Now)?;
     let given = payload.len();
     let max = shared.config.max_bytes.min(MAX_PAYLOAD_LEN);
@@ -51,8 +51,8 @@ pub(super) async fn publish(
         }
     }
     let result = if let Some(early) = early { early } else { result.await };
-    let mark = result.map_err(|_| CacheError::Interrupted)??;
-    Ok(Position { tag, mark })
+    let Placed { mark, is_repeat } = result.map_err(|_| CacheError::Interrupted)??;
+    Ok(Published { position: Position { tag, mark }, is_repeat })
 }
 
 /// Fails a call that is still in the waiting list when this is dropped.
@@ -228,18 +228,18 @@ impl Drop for Appender {
     }
 }
 
-/// Returns the mark of each call, and the notice of the new messages.
-fn assign(calls: &[Call], appended: &Appended) -> (Vec<Result<Mark, HistoryError>>, Option<Notice>) {
+/// Returns the place of each call's message, and the notice of the new messages.
+fn assign(calls: &[Call], appended: &Appended) -> (Vec<Result<Placed, HistoryError>>, Option<Notice>) {
     let mut batch = Batch { previous: appended.previous, epoch: appended.end.epoch, payloads: Vec::new() };
-    let mut marks = Vec::with_capacity(calls.len());
+    let mut places = Vec::with_capacity(calls.len());
     for (index, call) in calls.iter().enumerate() {
         if let Some(original) = appended.duplicates.get(&index) {
-            marks.push(Ok(*original));
+            places.push(Ok(Placed { mark: *original, is_repeat: true }));
         } else {
             batch.payloads.push(call.payload.clone());
-            marks.push(Ok(batch.end()));
+            places.push(Ok(Placed { mark: batch.end(), is_repeat: false }));
         }
     }
     let notice = if batch.payloads.is_empty() { None } else { Some(Notice::Batch(batch)) };
-    (marks, notice)
+    (places, notice)
 }

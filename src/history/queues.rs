@@ -27,17 +27,25 @@ const QUEUE_BYTES: usize = 64 << 20;
 /// The bytes that a queued call takes in addition to its payload.
 const CALL_BYTES: usize = 512;
 
+/// The place of a call's message in the log.
+#[derive(Clone, Copy)]
+pub(super) struct Placed {
+    pub(super) mark: Mark,
+    /// True if the log had the message before the append.
+    pub(super) is_repeat: bool,
+}
+
 pub(super) struct Call {
     pub(super) key: Option<Bytes>,
     pub(super) payload: Bytes,
     /// The call fails if its append has not begun by this time.
     pub(super) deadline: Duration,
-    pub(super) reply: oneshot::Sender<Result<Mark, HistoryError>>,
+    pub(super) reply: oneshot::Sender<Result<Placed, HistoryError>>,
     pub(super) _accepted: Option<Accepted>,
 }
 
 impl Call {
-    pub(super) fn finish(self, result: Result<Mark, HistoryError>) {
+    pub(super) fn finish(self, result: Result<Placed, HistoryError>) {
         // An error means that the caller has been cancelled.
         drop(self.reply.send(result));
     }

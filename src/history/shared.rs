@@ -104,6 +104,16 @@ impl Shared {
         self.call(group, Action::Read(from)).await
     }
 
+    /// Like [`Shared::read`], for a reader that wants only `limit` messages. A primary of an older release sends more.
+    pub(super) async fn read_at_most(
+        &self,
+        group: &Group,
+        from: u64,
+        limit: u64,
+    ) -> Result<LogPage, CacheError> {
+        self.call(group, Action::ReadAtMost { from, limit }).await
+    }
+
     pub(super) fn command(&self, group: &Group, action: Action) -> LogCommand {
         LogCommand::new(Bytes::copy_from_slice(group.as_bytes()), self.writer, action)
     }
@@ -171,7 +181,7 @@ impl Shared {
             };
             in_doubt |= error.applied() != Applied::No || error == CacheError::Busy;
             if !error.is_retryable() || self.driver.now() + 2 * RETRY_DELAY > deadline {
-                let is_write = !matches!(command.action, Action::Read(_));
+                let is_write = !matches!(command.action, Action::Read(_) | Action::ReadAtMost { .. });
                 return Err(final_error(error, is_write, in_doubt));
             }
             if let Action::Append(append) = &mut command.action

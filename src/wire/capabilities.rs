@@ -52,10 +52,11 @@ pub(crate) enum Capability {
     ShortRenewals = 29,
     ConfigDigests = 30,
     HistoryRanks = 31,
+    HistoryPages = 32,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 29] = [
+const ALL: [(Capability, &str); 30] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -85,6 +86,7 @@ const ALL: [(Capability, &str); 29] = [
     (Capability::ShortRenewals, "short-renewals"),
     (Capability::ConfigDigests, "config-digests"),
     (Capability::HistoryRanks, "history-ranks"),
+    (Capability::HistoryPages, "history-pages"),
 ];
 
 impl Capability {
@@ -132,6 +134,7 @@ impl Capability {
 /// | `short-renewals` | The node accepts a lease renewal that leaves out an unchanged status. Other nodes get the whole status. As a history's primary, it trims the largest groups at a backup's request. |
 /// | `config-digests` | The node accepts a digest of the owners that a cache knows, and compressed cache frames. Other nodes get all owners once per link. |
 /// | `history-ranks` | As a history's primary, the node evicts expired groups first and each group's newest message last at a backup's request. An older primary is asked only for an amount. |
+/// | `history-pages` | As a history's primary, the node answers a read with no more messages than the reader wants. An older primary sends up to 256. |
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Capabilities(u64);
 
@@ -194,10 +197,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 222, 255, 255, 0, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 222, 255, 255, 1, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines","history-changes","cache-shrinks","cluster-ages","removals","actor-turns","zones","short-renewals","config-digests","history-ranks"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines","history-changes","cache-shrinks","cluster-ages","removals","actor-turns","zones","short-renewals","config-digests","history-ranks","history-pages"]"#
         );
     }
 

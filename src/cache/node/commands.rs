@@ -61,6 +61,18 @@ pub(super) fn lane_for(bytes: usize) -> Lane {
     if bytes > BULK_THRESHOLD { Lane::Bulk } else { Lane::Control }
 }
 
+/// Returns `command` in the form to send to `peer`. A read of a log loses its limit unless `peer` is known to accept
+/// one, and the reader then ignores the further messages.
+pub(super) fn adapted_to(peer: &Peer, mut command: Command, peers: &Peers) -> Command {
+    if let Command::Write(WriteCommand::Log(log)) = &mut command
+        && let Action::ReadAtMost { from, .. } = log.action
+        && peers.has(peer, Capability::HistoryPages) != Some(true)
+    {
+        log.action = Action::Read(from);
+    }
+    command
+}
+
 /// Returns `true` if `peer` is known to understand `command`, or the operation of release 0.1.0 that stands in for it.
 pub(super) fn understands(peer: &Peer, command: &Command, peers: &Peers) -> bool {
     if let Command::Write(WriteCommand::Log(log)) = command {

@@ -7,6 +7,7 @@ mod lag;
 mod memory;
 #[cfg(feature = "testing")]
 mod old_node;
+mod pages;
 mod quiet;
 mod splits;
 
@@ -184,6 +185,19 @@ async fn an_idempotency_key_appends_once() {
     assert_eq!(a.publish_once("other", "l", "l").await.unwrap().offset(), 1);
     advance(a.config().idempotency_window).await;
     assert_eq!(a.publish_once("g", "k", "k").await.unwrap().offset(), 3);
+}
+
+// Catches: a repeat that is not reported, within a batch or across nodes; a new message that is.
+#[tokio::test(start_paused = true)]
+async fn a_publish_tells_whether_its_key_was_a_repeat() {
+    let (_network, _nodes, [a, b, _c]) = open("h").await;
+    let calls = ["j", "k", "k", "l"].map(|key| a.publish_if_new("g", key, "").map(Result::unwrap));
+    let mut results = join_all(calls).await;
+    results.push(b.publish_if_new("g", "l", "another payload").await.unwrap());
+    advance(a.config().idempotency_window).await;
+    results.push(b.publish_if_new("g", "l", "").await.unwrap());
+    let results: Vec<_> = results.iter().map(|it| (it.position.offset(), it.is_repeat)).collect();
+    assert_eq!(results, [(1, false), (2, false), (2, true), (3, false), (3, true), (4, false)]);
 }
 
 // Catches: accepting a damaged position, or one of another group or history; a change of the string form.

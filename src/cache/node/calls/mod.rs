@@ -21,7 +21,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::any_replica::Replica;
-use super::commands::{ForwardCommand, understands};
+use super::commands::{ForwardCommand, adapted_to, understands};
 use super::effect::CacheEffect;
 use super::message::CacheMessage;
 use super::quorum::{Quorum, ReadResponse, Verdict};
@@ -355,7 +355,7 @@ impl Calls {
         let AttemptExpiry { repeatable_from, expires_us } = pending.expiry_of(&to, now, shared);
         pending.doubts.handle_attempt(again);
         pending.send_count = pending.send_count.saturating_add(1);
-        let command = pending.operation.clone();
+        let command = adapted_to(&to, pending.operation.clone(), shared.peers());
         let options = pending.forward_options(now, again);
         let remote_deadline = now.saturating_add(Duration::from_millis(options.patience_ms.into()));
         pending.last_send = LastSend { at: now, expires: repeatable_from, remote_deadline };

@@ -158,6 +158,12 @@ pub(crate) enum Action {
     Merge(Retention),
     /// The result is the last offset that the edit affects, or 0. Needs the capability `HistoryEdits`.
     Edit(Edit, Retention),
+    /// Like [`Action::Read`], but the page ends after `limit` messages that are not removed. Needs the capability
+    /// `HistoryPages`.
+    ReadAtMost {
+        from: u64,
+        limit: u64,
+    },
 }
 
 /// A change to the stored messages. Repeating it has no further effect.
@@ -458,7 +464,8 @@ impl LogCommand {
     pub(super) fn plan(&self, store: &Store, rules: MergeRules, now: Duration) -> Result<Plan, CacheError> {
         let mut planner = Planner::new(self, store, rules, now);
         let result = match &self.action {
-            Action::Read(from) => planner.read(*from)?.as_ref().map(encode),
+            Action::Read(from) => planner.read(*from, u64::MAX)?.as_ref().map(encode),
+            Action::ReadAtMost { from, limit } => planner.read(*from, *limit)?.as_ref().map(encode),
             Action::Append(append) => planner.append(append)?.as_ref().map(encode),
             Action::Merge(retention) => Some(encode(&planner.merge(*retention))),
             Action::Edit(edit, retention) => planner.edit(*edit, *retention).as_ref().map(encode),

@@ -46,9 +46,9 @@ impl LogPage {
 }
 
 impl Planner<'_> {
-    /// Reads a page that starts at the offset `from`, or at the next message that still exists. Returns `None` if the
-    /// log must be merged first.
-    pub(super) fn read(&mut self, from: u64) -> Result<Option<LogPage>, CacheError> {
+    /// Reads a page that starts at the offset `from`, or at the next message that still exists. It has at most
+    /// `limit` messages, apart from removed ones. Returns `None` if the log must be merged first.
+    pub(super) fn read(&mut self, from: u64, limit: u64) -> Result<Option<LogPage>, CacheError> {
         let heads = self.heads();
         // A minority refuses to read until it has appended itself. The majority may have continued the log, or dropped
         // its last append, and a reader that had seen this side's state could then have to go back.
@@ -79,7 +79,11 @@ impl Planner<'_> {
         let mut payloads = Vec::new();
         let mut formers = BTreeMap::new();
         let mut bytes = 0;
+        let mut count = 0;
         for offset in (start..=extent.last).take(BATCH_LEN) {
+            if count == limit {
+                break;
+            }
             let Some(stored) = self.message(&extent, offset) else { break };
             bytes += stored.payload.len();
             if bytes > BATCH_BYTES && !payloads.is_empty() {
@@ -87,6 +91,8 @@ impl Planner<'_> {
             }
             if stored.is_removed() {
                 edits.get_or_insert_default().removed.insert(offset);
+            } else {
+                count += 1;
             }
             payloads.push(stored.payload);
             if let Some(former) = stored.origin.0.and_then(|origin| origin.former) {

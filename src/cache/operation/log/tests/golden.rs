@@ -98,6 +98,7 @@ fn commands_and_results() {
         Action::Merge(retention),
         Action::Edit(Edit::Remove(mark(8)), retention),
         Action::Edit(Edit::Clear(9), retention),
+        Action::ReadAtMost { from: 300, limit: 20 },
     ];
     assert_covers::<Action>(&actions, &[]);
     assert_covers::<Edit>(&actions, &[]);
