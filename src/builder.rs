@@ -175,6 +175,7 @@ fn extensions() -> Vec<Box<dyn Extension>> {
         Box::<crate::presence::driver::Presences>::default(),
         Box::<crate::requests::Handlers>::default(),
         Box::<crate::removals::Removals>::default(),
+        Box::<crate::muster::DrainGuards>::default(),
         #[cfg(feature = "websocket")]
         Box::<crate::websocket::metrics::Totals>::default(),
         Box::new(crate::telemetry::report::Reporter),

@@ -170,7 +170,7 @@ pub use error::{BroadcastError, CountError, DrainTimeout, JoinError, StartError,
 #[cfg(feature = "metrics")]
 pub use metrics;
 pub use muster::{
-    BroadcastOptions, Decision, Delivery, FirstHop, Flushed, Inbox, InboxHandle, LocalMembers,
+    BroadcastOptions, Decision, Delivery, DrainGuard, FirstHop, Flushed, Inbox, InboxHandle, LocalMembers,
     MAX_HEADERS_LEN, MemberRef, Membership, Muster, NotReady, Publisher, Receipt, ShutdownReport,
     Subscription,
 };

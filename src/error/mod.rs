@@ -387,7 +387,7 @@ pub struct DrainTimeout {
     /// The number of this node's publishes to a history that were accepted but have not finished.
     pub publishes: usize,
     /// The number of requests that this node's handlers have accepted, and of its one-way messages to actors, that have
-    /// not finished.
+    /// not finished. Each [`DrainGuard`](crate::DrainGuard) counts as one.
     pub requests: usize,
     /// The number of states of partitions and actors that were lost, wholly or in part, because the application's code
     /// failed or was cancelled, their next owner crashed, or other nodes took over during a split. The log names them.

@@ -31,10 +31,10 @@ impl Muster {
     /// cache operations keep working. Draining cannot be undone: call [`Muster::shutdown`] once your members
     /// have moved to other nodes.
     ///
-    /// The drain also waits for the broadcasts and the publishes to a history that this node has accepted, and
-    /// for the [requests](crate::requests) that its handlers are running. A service or a kind of actor counts as a
-    /// cache named `service <name>`, until another node has acquired each state or started its actor.
-    /// The call returns `Ok` at once if the scope has already stopped.
+    /// The drain also waits for the broadcasts and the publishes to a history that this node has accepted, for
+    /// the [requests](crate::requests) that its handlers are running, and for each [`DrainGuard`](crate::DrainGuard).
+    /// A service or a kind of actor counts as a cache named `service <name>`, until another node has acquired each
+    /// state or started its actor. The call returns `Ok` at once if the scope has already stopped.
     ///
     /// # Errors
     /// Returns [`DrainTimeout`] if the drain has not finished within `timeout`, or if the scope stops before it

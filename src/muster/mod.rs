@@ -19,6 +19,7 @@ mod lookups;
 mod manual_routing;
 mod readiness;
 
+mod drain_guard;
 mod lifecycle;
 
 use std::fmt;
@@ -29,6 +30,8 @@ use crate::driver::member::Member;
 use crate::node::Published;
 
 pub use broadcast::{BroadcastOptions, Decision, Delivery, MAX_HEADERS_LEN, Receipt};
+pub use drain_guard::DrainGuard;
+pub(crate) use drain_guard::DrainGuards;
 pub use inbox::{Inbox, InboxHandle};
 pub use join_guard::Membership;
 #[cfg(any(feature = "history", feature = "websocket"))]

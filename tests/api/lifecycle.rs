@@ -442,3 +442,23 @@ async fn a_reconnected_node_does_not_count_as_having_the_message() {
     let got = !drain_texts(&mut inbox).is_empty();
     assert!(got || result.is_err(), "{result:?}, but the message was lost");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_waits_for_the_guards_and_allows_no_new_one() {
+    let [a, b] = cluster(&Network::new(), ["a", "b"]).await;
+    let guard = a.drain_guard().unwrap();
+    assert_eq!(a.drain(Duration::from_secs(1)).await.unwrap_err().requests, 1);
+    assert!(a.drain_guard().is_none());
+
+    let began = tokio::time::Instant::now();
+    let job = async {
+        advance_time(Duration::from_millis(2345)).await;
+        drop(guard);
+    };
+    let (stopped, ()) = tokio::join!(a.drain(Duration::from_secs(20)), job);
+    assert_eq!((stopped, began.elapsed()), (Ok(()), Duration::from_millis(2345)));
+
+    let _ignored = b.drain_guard().unwrap();
+    b.shutdown().await;
+    assert!(b.drain_guard().is_none());
+}
