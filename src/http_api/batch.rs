@@ -1,79 +1,204 @@
 //! A list of broadcasts, which is checked as a whole before the first is sent.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::de::{Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
 
 use super::data::Data;
 use super::failure::{Failure, Kind};
-use crate::{BroadcastError, BroadcastOptions, Flushed, Group, MAX_HEADERS_LEN, Muster, Publisher};
+use super::messages::{self, Limits};
+use crate::{BroadcastError, Group, MAX_HEADERS_LEN};
 
-#[derive(Debug, PartialEq, Serialize)]
-pub(super) struct Batch<'a>(Vec<Item<'a>>);
+/// The most groups of one message.
+const MAX_GROUPS: usize = 100_000;
+/// The bytes that `broadcast_to_groups` allows for the names, in addition to what the payload leaves of its limit.
+const FREE_LIST_BYTES: usize = 32 << 10;
+/// Bounds the encoding of a name's length.
+const LENGTH_BYTES: usize = 3;
+/// The memory that each group of a list takes while its message is being sent.
+const LISTED_GROUP_BYTES: usize = 128;
 
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, expecting = "an object with the fields `group` and `payload`")]
-struct Item<'a> {
-    #[serde(borrow)]
-    group: Data<'a>,
-    #[serde(borrow)]
-    payload: Data<'a>,
-    #[serde(borrow, default)]
-    headers: BTreeMap<String, Data<'a>>,
+/// Valid messages. They stay packed until they are sent, so that they take no more memory than their JSON.
+#[derive(Debug, PartialEq)]
+pub(super) struct Batch {
+    /// One [`Message`] after another, in postcard.
+    packed: Vec<u8>,
+    len: usize,
+    longest_list: usize,
 }
 
-impl<'a> Batch<'a> {
-    pub(super) fn parse(body: &'a [u8]) -> Result<Self, Failure> {
-        // One pass over the body is faster than a check of each string.
-        let text = std::str::from_utf8(body).map_err(malformed)?;
-        serde_json::from_str(text).map(Self).map_err(malformed)
+#[derive(Deserialize)]
+pub(super) struct Message<'a> {
+    #[serde(borrow)]
+    pub(super) groups: Vec<&'a [u8]>,
+    pub(super) payload: &'a [u8],
+    #[serde(borrow)]
+    pub(super) headers: Vec<(&'a str, &'a [u8])>,
+}
+
+impl Batch {
+    /// Fails if the library would refuse any of the messages.
+    pub(super) fn parse(body: &[u8], limits: Limits) -> Result<Self, Failure> {
+        let mut batch = Self { packed: Vec::with_capacity(body.len()), len: 0, longest_list: 0 };
+        messages::for_each(body, |item| batch.push(item, limits))?;
+        batch.packed.shrink_to_fit();
+        Ok(batch)
+    }
+
+    fn push(&mut self, item: Item<'_>, limits: Limits) -> Result<(), Failure> {
+        let groups = match (&item.group, &item.groups) {
+            (Some(group), None) => std::slice::from_ref(group),
+            (None, Some(GroupList(groups))) => groups,
+            _ => return Err(Failure::new(Kind::Malformed, "a message needs either `group` or `groups`")),
+        };
+        if groups.len() > MAX_GROUPS {
+            return Err(Failure::new(
+                Kind::TooLarge,
+                format!("a message may have at most {MAX_GROUPS} groups"),
+            ));
+        }
+        let payload = messages::payload_of(item.payload, item.json)?;
+        check(groups, &payload, &item.headers, limits)?;
+        // Writing bytes to a vector cannot fail.
+        let _ = postcard::to_io(&(groups, payload, item.headers.0), &mut self.packed);
+        self.len += 1;
+        self.longest_list = self.longest_list.max(groups.len());
+        Ok(())
     }
 
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.len
     }
 
-    /// Fails if `muster` would refuse any of the messages.
-    pub(super) fn check(&self, muster: &Muster) -> Result<(), Failure> {
-        for (index, item) in self.0.iter().enumerate() {
-            item.check(muster).map_err(|error| Failure::from(error).at_index(index))?;
-        }
-        Ok(())
+    /// Returns the memory that the batch takes while it is being sent.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.packed.len() + self.longest_list.saturating_sub(1) * LISTED_GROUP_BYTES
     }
 
-    pub(super) async fn send(self, publisher: &mut Publisher) -> Result<Flushed, Failure> {
-        for (index, Item { group, payload, headers }) in self.0.into_iter().enumerate() {
-            let mut options = BroadcastOptions::default();
-            for (name, value) in headers {
-                options = options.header(name, value.0.into_owned());
-            }
-            // A copy, because a slice in a mailbox would keep the whole body in memory.
-            if let Err(error) = publisher.publish_with(&group.0, payload.0.into_owned(), options).await {
-                return Err(Failure::interrupted(format!(
-                    "only the first {index} messages may have been sent: {error}"
-                )));
-            }
-        }
-        publisher.flush().await.map_err(Failure::interrupted)
+    pub(super) fn messages(&self) -> impl Iterator<Item = Message<'_>> {
+        let mut rest = self.packed.as_slice();
+        std::iter::from_fn(move || {
+            let (message, following) = postcard::take_from_bytes(rest).ok()?;
+            rest = following;
+            Some(message)
+        })
     }
 }
 
-impl Item<'_> {
-    fn check(&self, muster: &Muster) -> Result<(), BroadcastError> {
-        Group::from(&self.group.0).check(muster.max_group_len())?;
-        let given = self.payload.0.len();
-        let max = muster.max_payload_len();
+fn check(
+    groups: &[Data<'_>],
+    payload: &Data<'_>,
+    headers: &Headers<'_>,
+    limits: Limits,
+) -> Result<(), BroadcastError> {
+    for group in groups {
+        Group::from(&group.0).check(limits.max_group_len)?;
+    }
+    let given = payload.0.len();
+    let max = limits.max_payload_len;
+    if given > max {
+        return Err(BroadcastError::PayloadTooLarge { given, max });
+    }
+    if groups.len() > 1 {
+        let max = (max - given).saturating_add(FREE_LIST_BYTES);
+        let given = groups.iter().map(|group| group.0.len() + LENGTH_BYTES).sum();
         if given > max {
-            return Err(BroadcastError::PayloadTooLarge { given, max });
+            return Err(BroadcastError::TooManyGroups { given, max });
         }
-        let given = self.headers.iter().map(|(name, value)| (name.len() + value.0.len()).max(1)).sum();
-        if given > MAX_HEADERS_LEN {
-            return Err(BroadcastError::HeadersTooLarge { given, max: MAX_HEADERS_LEN });
-        }
-        Ok(())
+    }
+    let given = headers.0.iter().map(|(name, value)| (name.len() + value.0.len()).max(1)).sum();
+    if given > MAX_HEADERS_LEN {
+        return Err(BroadcastError::HeadersTooLarge { given, max: MAX_HEADERS_LEN });
+    }
+    Ok(())
+}
+
+/// A message in JSON. Serde also accepts the fields as an array, so new ones go last.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "an object with the fields `group` and `payload`")]
+struct Item<'a> {
+    #[serde(borrow, default)]
+    group: Option<Data<'a>>,
+    #[serde(borrow, default, deserialize_with = "messages::payload_field")]
+    payload: Option<Data<'a>>,
+    #[serde(borrow, default)]
+    headers: Headers<'a>,
+    #[serde(borrow, default)]
+    groups: Option<GroupList<'a>>,
+    #[serde(borrow, default, deserialize_with = "messages::json_field")]
+    json: Option<&'a RawValue>,
+}
+
+/// The field `headers`. Once there are too many to be valid, further ones are not stored.
+#[derive(Default)]
+struct Headers<'a>(BTreeMap<String, Data<'a>>);
+
+impl<'de: 'a, 'a> Deserialize<'de> for Headers<'a> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(HeadersVisitor)
     }
 }
 
-fn malformed(error: impl std::error::Error) -> Failure {
-    Failure::new(Kind::Malformed, format!("the body is not a JSON array of messages: {error}"))
+struct HeadersVisitor;
+
+impl<'de> Visitor<'de> for HeadersVisitor {
+    type Value = Headers<'de>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object of headers")
+    }
+
+    fn visit_unit<E: Error>(self) -> Result<Self::Value, E> {
+        Ok(Headers::default())
+    }
+
+    /// PHP and Lua encode an empty map as an array.
+    fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Self::Value, A::Error> {
+        match array.next_element()? {
+            None => Ok(Headers::default()),
+            Some(IgnoredAny) => Err(Error::invalid_type(serde::de::Unexpected::Seq, &self)),
+        }
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Self::Value, A::Error> {
+        let mut headers = BTreeMap::new();
+        while let Some((name, value)) = object.next_entry()? {
+            if headers.len() <= MAX_HEADERS_LEN {
+                headers.insert(name, value);
+            }
+        }
+        Ok(Headers(headers))
+    }
+}
+
+/// The field `groups`. Once there are too many to be valid, further ones are not stored.
+struct GroupList<'a>(Vec<Data<'a>>);
+
+impl<'de: 'a, 'a> Deserialize<'de> for GroupList<'a> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(GroupListVisitor)
+    }
+}
+
+struct GroupListVisitor;
+
+impl<'de> Visitor<'de> for GroupListVisitor {
+    type Value = GroupList<'de>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an array of groups")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Self::Value, A::Error> {
+        let mut groups = Vec::new();
+        while let Some(group) = array.next_element()? {
+            if groups.len() <= MAX_GROUPS {
+                groups.push(group);
+            }
+        }
+        Ok(GroupList(groups))
+    }
 }

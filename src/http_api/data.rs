@@ -8,7 +8,7 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Any bytes: a string if they are UTF-8, or `{"base64": "..."}`.
+/// Any bytes. In JSON, they are a string if they are UTF-8, or `{"base64": "..."}`.
 #[derive(Debug, PartialEq)]
 pub(super) struct Data<'a>(pub(super) Cow<'a, [u8]>);
 
@@ -20,6 +20,9 @@ struct Encoded {
 
 impl Serialize for Data<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if !serializer.is_human_readable() {
+            return serializer.serialize_bytes(&self.0);
+        }
         match std::str::from_utf8(&self.0) {
             Ok(text) => serializer.serialize_str(text),
             Err(_) => Encoded { base64: BASE64_STANDARD.encode(&self.0) }.serialize(serializer),

@@ -2,24 +2,29 @@
 
 use std::fmt::Display;
 
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
 #[cfg(feature = "presence")]
 use crate::presence::PresenceError;
-use crate::{BroadcastError, CountError, NameError, RemovalError};
+use crate::{BroadcastError, CountError, GroupsError, NameError, RemovalError};
 #[cfg(feature = "history")]
 use crate::{cache::Applied, history::HistoryError};
+
+/// A long cause keeps this many characters at each end. A decoder's error can repeat its whole input.
+const CAUSE_END_CHARS: usize = 200;
+const RETRY_AFTER_SECS: &str = "1";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Malformed,
     Unauthorized,
     NotFound,
-    WrongMethod { allowed: Method },
+    WrongMethod { allowed: String },
     Timeout,
     TooLarge,
+    Compressed,
     Unavailable,
 }
 
@@ -33,7 +38,7 @@ pub(super) struct Failure {
 impl Failure {
     /// Creates the error of a call that has had no effect.
     pub(super) fn new(kind: Kind, cause: impl Display) -> Self {
-        Self { kind, cause: cause.to_string(), may_have_applied: false }
+        Self { kind, cause: shortened(cause.to_string()), may_have_applied: false }
     }
 
     /// Creates the error of a call that may have taken effect.
@@ -44,6 +49,14 @@ impl Failure {
     /// Names the message of a batch that has caused the error.
     pub(super) fn at_index(self, index: usize) -> Self {
         Self { cause: format!("the message at index {index}: {}", self.cause), ..self }
+    }
+}
+
+fn shortened(cause: String) -> String {
+    let mut offsets = cause.char_indices().map(|(offset, _)| offset);
+    match (offsets.nth(CAUSE_END_CHARS), offsets.nth_back(CAUSE_END_CHARS)) {
+        (Some(cut_from), Some(cut_to)) => format!("{} ... {}", &cause[..cut_from], &cause[cut_to..]),
+        _ => cause,
     }
 }
 
@@ -65,17 +78,18 @@ impl IntoResponse for Failure {
             Kind::WrongMethod { .. } => (StatusCode::METHOD_NOT_ALLOWED, "wrong_method"),
             Kind::Timeout => (StatusCode::REQUEST_TIMEOUT, "timeout"),
             Kind::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
+            Kind::Compressed => (StatusCode::UNSUPPORTED_MEDIA_TYPE, "compressed"),
             Kind::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
         };
         let body = json!({ "error": code, "cause": self.cause, "may_have_applied": self.may_have_applied });
-        let mut response = json_response(status, &body);
-        if self.kind == Kind::Unauthorized {
-            response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-        }
-        if let Kind::WrongMethod { allowed } = self.kind {
-            return ([(header::ALLOW, allowed.as_str())], response).into_response();
-        }
-        response
+        let advice = match &self.kind {
+            Kind::Unauthorized => Some([(header::WWW_AUTHENTICATE, "Bearer")]),
+            Kind::WrongMethod { allowed } => Some([(header::ALLOW, allowed.as_str())]),
+            Kind::Compressed => Some([(header::ACCEPT_ENCODING, "identity")]),
+            Kind::Unavailable => Some([(header::RETRY_AFTER, RETRY_AFTER_SECS)]),
+            Kind::Malformed | Kind::NotFound | Kind::Timeout | Kind::TooLarge => None,
+        };
+        (advice, json_response(status, &body)).into_response()
     }
 }
 
@@ -111,6 +125,17 @@ impl From<CountError> for Failure {
     }
 }
 
+impl From<GroupsError> for Failure {
+    fn from(error: GroupsError) -> Self {
+        match error {
+            GroupsError::Name(error) => error.into(),
+            GroupsError::NeedsUpgrade { .. } | GroupsError::NotSettled { .. } | GroupsError::Stopped => {
+                Self::new(Kind::Unavailable, error)
+            }
+        }
+    }
+}
+
 impl From<RemovalError> for Failure {
     fn from(error: RemovalError) -> Self {
         match error {
@@ -126,7 +151,7 @@ impl From<RemovalError> for Failure {
 #[cfg(feature = "presence")]
 impl From<PresenceError> for Failure {
     fn from(error: PresenceError) -> Self {
-        // The group is the only argument of a list.
+        // The group is the only argument of a list or a count.
         if let PresenceError::Name(error) = error {
             error.into()
         } else {

@@ -19,16 +19,32 @@
 //!
 //! # Limits
 //! A payload can have [`Muster::max_payload_len`] bytes. A batch can have twice that, and at least 4 MiB. A body must
-//! arrive within 30 s. The bodies of all unfinished requests can have 128 MiB, or two batches if that is more; further
-//! requests get status 503.
+//! arrive within 30 s. All unfinished requests together can take 128 MiB, or the size of two batches if that is more;
+//! further requests get status 503. That figure covers their bodies and the messages that wait to be sent, but not the
+//! HTTP server's buffers or the pages that are being read.
+//!
+//! A message can have 100,000 groups. Their names, with 3 bytes more for each, must fit in 32 KiB plus what the payload
+//! leaves of its limit. A batch for a history can have 10,000 messages, and a request can count the members of 10,000
+//! groups. A page has up to 1,000 entries.
+//!
+//! The body of a refused request is read and discarded, up to 64 MiB and for up to 10 s, so that the caller and any proxy
+//! get the status. Beyond that, they may see a broken connection.
 
+mod accepted;
 mod access;
 mod batch;
 mod bodies;
+mod broadcasts;
 mod data;
 mod failure;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
+mod groups;
+#[cfg(feature = "history")]
+mod histories;
+#[cfg(feature = "history")]
+mod history_batch;
+mod messages;
 mod query;
 mod routes;
 
@@ -52,7 +68,7 @@ impl HttpApi {
         Self(Routes::new(muster.clone(), access))
     }
 
-    /// Lets callers publish to `history`, by its name. They cannot open a history themselves.
+    /// Lets callers publish to `history` and read it, by its name. They cannot open a history themselves.
     #[cfg(feature = "history")]
     pub fn history(mut self, history: History) -> Self {
         self.0.add_history(history);

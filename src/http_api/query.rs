@@ -6,6 +6,9 @@ use percent_encoding::percent_decode_str;
 
 use super::failure::{Failure, Kind};
 
+const DEFAULT_LIMIT: usize = 100;
+const MAX_LIMIT: usize = 1000;
+
 /// A form-encoded query whose values are bytes. The usual parsers replace those that are not UTF-8.
 pub(super) struct Query(Vec<(&'static str, Vec<u8>)>);
 
@@ -35,15 +38,42 @@ impl Query {
     pub(super) fn at_least_one(&self, name: &str) -> Result<Vec<&[u8]>, Failure> {
         let values = self.all(name);
         if values.is_empty() {
-            return Err(Failure::new(Kind::Malformed, format!("the parameter {name} is missing")));
+            return Err(missing(name));
         }
         Ok(values)
     }
 
     pub(super) fn one(&self, name: &str) -> Result<&[u8], Failure> {
-        match self.at_least_one(name)?[..] {
-            [value] => Ok(value),
+        self.optional(name)?.ok_or_else(|| missing(name))
+    }
+
+    pub(super) fn optional(&self, name: &str) -> Result<Option<&[u8]>, Failure> {
+        match self.all(name)[..] {
+            [] => Ok(None),
+            [value] => Ok(Some(value)),
             _ => Err(Failure::new(Kind::Malformed, format!("the parameter {name} is repeated"))),
+        }
+    }
+
+    /// Returns a boolean parameter, which is false by default. Python writes `True`, and PHP writes `1`.
+    pub(super) fn flag(&self, name: &str) -> Result<bool, Failure> {
+        let Some(value) = self.optional(name)? else { return Ok(false) };
+        match &value.to_ascii_lowercase()[..] {
+            b"true" | b"1" => Ok(true),
+            b"false" | b"0" => Ok(false),
+            _ => Err(Failure::new(Kind::Malformed, format!("the parameter {name} must be true or false"))),
+        }
+    }
+
+    /// Returns the parameter `limit`: the most entries in a page.
+    pub(super) fn limit(&self) -> Result<usize, Failure> {
+        let Some(value) = self.optional("limit")? else { return Ok(DEFAULT_LIMIT) };
+        match String::from_utf8_lossy(value).parse() {
+            Ok(limit @ 1..=MAX_LIMIT) => Ok(limit),
+            _ => Err(Failure::new(
+                Kind::Malformed,
+                format!("the parameter limit must be from 1 to {MAX_LIMIT}"),
+            )),
         }
     }
 
@@ -52,6 +82,10 @@ impl Query {
         let headers: Option<_> = self.all("header").into_iter().map(split_header).collect();
         headers.ok_or_else(|| Failure::new(Kind::Malformed, "a header must be NAME:VALUE, with a UTF-8 name"))
     }
+}
+
+fn missing(name: &str) -> Failure {
+    Failure::new(Kind::Malformed, format!("the parameter {name} is missing"))
 }
 
 fn starts_with_hex_byte(text: &str) -> bool {

@@ -1,113 +1,174 @@
-//! The table of routes, and the library call behind each.
+//! The table of routes, and the steps that every request takes.
 
 use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Request;
+use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
-use bytes::Bytes;
+use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
 
-use super::Access;
-use super::batch::Batch;
-use super::bodies::Bodies;
+use super::bodies::{Budget, Upload, refuse_compression};
+use super::broadcasts::Broadcasts;
 use super::failure::{Failure, Kind, json_response};
+#[cfg(feature = "history")]
+use super::histories::Histories;
 use super::query::Query;
+use super::{Access, groups};
+use crate::Muster;
 #[cfg(feature = "history")]
 use crate::history::History;
-use crate::{BroadcastOptions, Muster, Publisher};
 
 const MIN_BATCH_BYTES: usize = 4 << 20;
-const MAX_IDLE_PUBLISHERS: usize = 16;
+const IGNORED_KEY: &str = "the header Idempotency-Key had no effect, so it does not prevent duplicates; \
+                           use it on /history, or give each message of /history/batch a `key`";
 
 #[derive(Clone, Copy)]
 enum Call {
     Broadcast,
     Batch,
     #[cfg(feature = "history")]
-    History,
+    Publish,
+    #[cfg(feature = "history")]
+    PublishBatch,
+    #[cfg(feature = "history")]
+    ReadHistory,
     Count,
+    Groups,
     #[cfg(feature = "presence")]
     Presence,
+    #[cfg(feature = "presence")]
+    CountPresence,
     Remove,
     Close,
 }
 
-/// Each route's method, path, parameters and call.
-static TABLE: &[(Method, &str, &[&str], Call)] = &[
-    (Method::POST, "/broadcast", &["group", "header"], Call::Broadcast),
-    (Method::POST, "/batch", &[], Call::Batch),
+/// The meaning of a request's body.
+#[derive(Clone, Copy, PartialEq)]
+enum Content {
+    Ignored,
+    Payload,
+    Batch,
+}
+
+/// A method, a path, the parameters, the body and the call.
+type Route = (Method, &'static str, &'static [&'static str], Content, Call);
+
+static TABLE: &[Route] = &[
+    (Method::POST, "/broadcast", &["group", "header", "members"], Content::Payload, Call::Broadcast),
+    (Method::POST, "/batch", &["members"], Content::Batch, Call::Batch),
     #[cfg(feature = "history")]
-    (Method::POST, "/history", &["name", "group"], Call::History),
-    (Method::GET, "/count", &["group"], Call::Count),
+    (
+        Method::GET,
+        "/history",
+        &["name", "group", "after", "before", "limit"],
+        Content::Ignored,
+        Call::ReadHistory,
+    ),
+    #[cfg(feature = "history")]
+    (Method::POST, "/history", &["name", "group"], Content::Payload, Call::Publish),
+    #[cfg(feature = "history")]
+    (Method::POST, "/history/batch", &["name"], Content::Batch, Call::PublishBatch),
+    (Method::GET, "/count", &["group"], Content::Ignored, Call::Count),
+    (Method::GET, "/groups", &["prefix", "after", "limit"], Content::Ignored, Call::Groups),
     #[cfg(feature = "presence")]
-    (Method::GET, "/presence", &["group"], Call::Presence),
-    (Method::POST, "/remove", &["members_of", "from"], Call::Remove),
-    (Method::POST, "/close", &["members_of"], Call::Close),
+    (Method::GET, "/presence", &["group"], Content::Ignored, Call::Presence),
+    #[cfg(feature = "presence")]
+    (Method::GET, "/presence/count", &["group"], Content::Ignored, Call::CountPresence),
+    (Method::POST, "/remove", &["members_of", "from"], Content::Ignored, Call::Remove),
+    (Method::POST, "/close", &["members_of"], Content::Ignored, Call::Close),
 ];
 
 pub(super) struct Routes {
     muster: Muster,
     access: Access,
-    bodies: Bodies,
-    /// Kept between batches, because a new publisher's window takes several round trips to open.
-    idle_publishers: Mutex<Vec<Publisher>>,
+    budget: Budget,
+    broadcasts: Broadcasts,
     #[cfg(feature = "history")]
-    histories: Vec<History>,
+    histories: Histories,
 }
 
 impl Routes {
     pub(super) fn new(muster: Muster, access: Access) -> Self {
         Self {
-            bodies: Bodies::new(max_body_len(&muster, Call::Batch)),
-            muster,
             access,
-            idle_publishers: Mutex::default(),
+            budget: Budget::new(max_body_len(&muster, Content::Batch)),
+            broadcasts: Broadcasts::new(muster.clone()),
             #[cfg(feature = "history")]
-            histories: Vec::new(),
+            histories: Histories::new(muster.clone()),
+            muster,
         }
     }
 
     #[cfg(feature = "history")]
     pub(super) fn add_history(&mut self, history: History) {
-        self.histories.push(history);
+        self.histories.add(history);
     }
 
     pub(super) fn into_router<S: Clone + Send + Sync + 'static>(self) -> Router<S> {
         let routes = Arc::new(self);
-        let handler = move |request: Request| async move {
-            routes.respond(request).await.map(|body| json_response(StatusCode::OK, &body))
-        };
+        let handler = move |request: Request| async move { routes.respond(request).await };
         // Not a fallback, which an application's `route_layer` would leave unprotected.
         Router::new().route("/{*call}", axum::routing::any(handler))
     }
 
-    async fn respond(&self, request: Request) -> Result<Value, Failure> {
+    async fn respond(&self, request: Request) -> Response {
         let (head, body) = request.into_parts();
+        let mut upload = Upload::new(&head.headers, body);
+        match self.answer(&head, &mut upload).await {
+            Ok(answer) => json_response(StatusCode::OK, &answer),
+            Err(failure) => {
+                upload.discard().await;
+                failure.into_response()
+            }
+        }
+    }
+
+    async fn answer(&self, head: &Parts, upload: &mut Upload) -> Result<Value, Failure> {
         if !self.access.admits(&head.headers) {
             let cause = "the header `Authorization: Bearer TOKEN` is missing, or its token is wrong";
             return Err(Failure::new(Kind::Unauthorized, cause));
         }
-        let (call, parameters) = find_route(&head.method, head.uri.path())?;
+        let &(_, _, parameters, content, call) = find_route(&head.method, head.uri.path())?;
         let query = Query::parse(head.uri.query().unwrap_or_default(), parameters)?;
-        let (body, _share) = self.bodies.read(body, max_body_len(&self.muster, call)).await?;
+        if content != Content::Ignored {
+            refuse_compression(&head.headers)?;
+        }
+        let (body, share) = upload.read(max_body_len(&self.muster, content), &self.budget).await?;
         // A node that has not met its peers would report a success, and reach only its own members.
         let serving = self.muster.health().serving;
         if !serving.ok {
             return Err(Failure::new(Kind::Unavailable, format!("this node is not serving: {serving}")));
         }
+        let key = head.headers.get("idempotency-key");
+        let warn_of_key = |mut answer: Value| {
+            if key.is_some() {
+                answer["warning"] = IGNORED_KEY.into();
+            }
+            answer
+        };
         match call {
-            Call::Broadcast => self.broadcast(&query, body).await,
-            Call::Batch => self.send_batch(&body).await,
+            Call::Broadcast => self.broadcasts.broadcast(&query, body, share).await.map(warn_of_key),
+            Call::Batch => self.broadcasts.batch(&query, body, share).await.map(warn_of_key),
             #[cfg(feature = "history")]
-            Call::History => self.publish(&query, &head.headers, body).await,
+            Call::Publish => self.histories.publish(&query, key, body).await,
+            #[cfg(feature = "history")]
+            Call::PublishBatch => self.histories.batch(&query, body, share).await.map(warn_of_key),
+            #[cfg(feature = "history")]
+            Call::ReadHistory => self.histories.read(&query).await,
             Call::Count => {
                 let members = self.muster.member_count(query.one("group")?).await?;
                 Ok(json!({ "count": members.count, "missing": members.missing }))
             }
+            Call::Groups => groups::list(&self.muster, &query).await,
             #[cfg(feature = "presence")]
             Call::Presence => self.list_presence(&query).await,
+            #[cfg(feature = "presence")]
+            Call::CountPresence => {
+                let count = self.muster.presence(query.one("group")?).count().await?;
+                Ok(json!(count))
+            }
             Call::Remove => {
                 let removal =
                     self.muster.remove_members(query.one("members_of")?, query.one("from")?).await?;
@@ -118,48 +179,6 @@ impl Routes {
                 Ok(json!(removal))
             }
         }
-    }
-
-    async fn broadcast(&self, query: &Query, payload: Bytes) -> Result<Value, Failure> {
-        let groups = query.at_least_one("group")?;
-        let options = BroadcastOptions::default().headers(query.headers()?);
-        let receipt = self.muster.broadcast_to_groups(groups, payload, options).await?;
-        Ok(json!({ "skipped": receipt.skipped }))
-    }
-
-    async fn send_batch(&self, body: &[u8]) -> Result<Value, Failure> {
-        let batch = Batch::parse(body)?;
-        batch.check(&self.muster)?;
-        let count = batch.len();
-        let idle = self.idle_publishers.lock().await.pop();
-        let mut publisher = idle.unwrap_or_else(|| self.muster.publisher());
-        let flushed = batch.send(&mut publisher).await?;
-        let mut idle = self.idle_publishers.lock().await;
-        if idle.len() < MAX_IDLE_PUBLISHERS {
-            idle.push(publisher);
-        }
-        Ok(json!({ "count": count, "skipped": flushed.skipped }))
-    }
-
-    #[cfg(feature = "history")]
-    async fn publish(
-        &self,
-        query: &Query,
-        headers: &axum::http::HeaderMap,
-        payload: Bytes,
-    ) -> Result<Value, Failure> {
-        let name = query.one("name")?;
-        let group = query.one("group")?;
-        let Some(history) = self.histories.iter().find(|history| history.config().name.as_bytes() == name)
-        else {
-            let cause = format!("the server has added no history \"{}\" to this API", name.escape_ascii());
-            return Err(Failure::new(Kind::NotFound, cause));
-        };
-        let position = match headers.get("idempotency-key") {
-            Some(key) => history.publish_once(group, key, payload).await?,
-            None => history.publish(group, payload).await?,
-        };
-        Ok(json!({ "position": position.to_string() }))
     }
 
     #[cfg(feature = "presence")]
@@ -174,24 +193,31 @@ impl Routes {
     }
 }
 
-/// Returns the call of a request, and the parameters that it takes.
-fn find_route(method: &Method, path: &str) -> Result<(Call, &'static [&'static str]), Failure> {
-    let Some((allowed, _, parameters, call)) = TABLE.iter().find(|(_, known, ..)| *known == path) else {
-        let paths: Vec<&str> = TABLE.iter().map(|(_, path, ..)| *path).collect();
-        return Err(Failure::new(Kind::NotFound, format!("no such route; there are {}", paths.join(", "))));
-    };
-    if method != allowed {
-        let kind = Kind::WrongMethod { allowed: allowed.clone() };
-        return Err(Failure::new(kind, format!("{path} takes the method {allowed}")));
+fn find_route(method: &Method, path: &str) -> Result<&'static Route, Failure> {
+    // axum removes the body from the answer to `HEAD`.
+    let method = if method == Method::HEAD { &Method::GET } else { method };
+    let mut allowed = Vec::new();
+    for route in TABLE.iter().filter(|(_, known, ..)| *known == path) {
+        let (known, ..) = route;
+        if known == method {
+            return Ok(route);
+        }
+        allowed.push(if known == Method::GET { "GET, HEAD" } else { known.as_str() });
     }
-    Ok((*call, parameters))
+    if allowed.is_empty() {
+        let mut paths: Vec<&str> = TABLE.iter().map(|(_, path, ..)| *path).collect();
+        paths.dedup();
+        return Err(Failure::new(Kind::NotFound, format!("no such route; there are {}", paths.join(", "))));
+    }
+    let allowed = allowed.join(", ");
+    let cause = format!("{path} takes {allowed}");
+    Err(Failure::new(Kind::WrongMethod { allowed }, cause))
 }
 
-fn max_body_len(muster: &Muster, call: Call) -> usize {
-    if matches!(call, Call::Batch) {
+fn max_body_len(muster: &Muster, content: Content) -> usize {
+    match content {
         // The largest payload must fit in base64.
-        muster.max_payload_len().saturating_mul(2).max(MIN_BATCH_BYTES)
-    } else {
-        muster.max_payload_len()
+        Content::Batch => muster.max_payload_len().saturating_mul(2).max(MIN_BATCH_BYTES),
+        Content::Payload | Content::Ignored => muster.max_payload_len(),
     }
 }

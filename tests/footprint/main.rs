@@ -9,6 +9,8 @@ mod budget;
 mod cache;
 #[cfg(feature = "history")]
 mod history;
+#[cfg(feature = "http-api")]
+mod http_api;
 mod instructions;
 mod joins;
 mod memory;

@@ -1,7 +1,12 @@
 //! The HTTP API, over connections in memory.
 
+mod batches;
+mod guide;
+mod reads;
+mod refusals;
 mod released;
 
+use std::ops::Range;
 use std::time::Duration;
 
 use axum::Router;
@@ -42,20 +47,28 @@ struct Client(mpsc::Sender<DuplexStream>);
 
 impl Client {
     fn of(api: HttpApi) -> Self {
+        Self::serving(Router::new().nest("/api", api.router()))
+    }
+
+    fn serving(app: Router) -> Self {
         let (sender, connections) = mpsc::channel(1);
-        let app: Router = Router::new().nest("/api", api.router());
         tokio::spawn(axum::serve(Listener(connections), app).into_future());
         Self(sender)
     }
 
-    /// Sends a request on a new connection, and returns the response. `head` lacks the last line break.
-    async fn exchange(&self, head: &str, body: &[u8]) -> String {
+    /// Sends a request on a new connection. `head` lacks the last line break.
+    async fn begin(&self, head: &str, body: &[u8]) -> DuplexStream {
         let (mut ours, theirs) = tokio::io::duplex(8 << 20);
         ours.write_all(format!("{}\r\n\r\n", head.replacen(' ', " /api", 1)).as_bytes()).await.unwrap();
         ours.write_all(body).await.unwrap();
         self.0.send(theirs).await.unwrap();
+        ours
+    }
+
+    /// Like `begin`, but returns the response.
+    async fn exchange(&self, head: &str, body: &[u8]) -> String {
         let mut response = String::new();
-        ours.read_to_string(&mut response).await.unwrap();
+        self.begin(head, body).await.read_to_string(&mut response).await.unwrap();
         response
     }
 
@@ -80,9 +93,13 @@ fn api(muster: &Muster) -> HttpApi {
 }
 
 async fn three_nodes() -> (Network, [Muster; 3], Vec<Client>) {
+    three_nodes_with(Duration::from_millis(2)..Duration::from_millis(10)).await
+}
+
+async fn three_nodes_with(delay: Range<Duration>) -> (Network, [Muster; 3], Vec<Client>) {
     let network = Network::with_seed(1);
     for (from, to) in [("a", "b"), ("b", "c"), ("c", "a")] {
-        network.delay(from, to, Duration::from_millis(2)..Duration::from_millis(10));
+        network.delay(from, to, delay.clone());
     }
     let nodes = cluster(&network, ["a", "b", "c"]).await;
     let mut clients = Vec::new();
@@ -131,7 +148,9 @@ async fn a_publish_that_is_repeated_on_other_nodes_is_stored_once() {
     }
     assert_eq!(clients[1].call("POST /close?members_of=room", "").await.1["count"], 0);
     answers.push(clients[1].call(request, "next").await.1);
-    answers.dedup();
+    let repeats: Vec<&Value> = answers.iter().map(|answer| &answer["repeat"]).collect();
+    assert_eq!(repeats, [false, true, true, false]);
+    answers.dedup_by_key(|answer| answer["position"].clone());
     assert_eq!(answers.len(), 2);
     for (answer, text) in answers.iter().zip(["once", "next"]) {
         let Some(HistoryEvent::Message(message)) = room.recv().await else { panic!("no message") };
@@ -264,37 +283,65 @@ fn keys(object: &Value) -> Vec<&str> {
 #[tokio::test(start_paused = true)]
 async fn the_routes_are_those_of_the_openapi_file() {
     let file: Value = serde_json::from_str(include_str!("../../../src/http_api/openapi.json")).unwrap();
-    let fields = |response: &Value| {
+    let check_fields = |answer: &Value, response: &Value| {
         let reference = response["content"]["application/json"]["schema"]["$ref"].as_str().unwrap();
-        keys(&file.pointer(&reference[1..]).unwrap()["properties"])
+        let schema = file.pointer(&reference[1..]).unwrap();
+        for name in keys(answer) {
+            assert!(schema["properties"].get(name).is_some(), "{reference} lacks a field of {answer}");
+        }
+        for name in schema["required"].as_array().unwrap() {
+            assert!(answer.get(name.as_str().unwrap()).is_some(), "{answer} lacks {name}");
+        }
     };
     let (_network, _nodes, clients) = three_nodes().await;
     let client = &clients[0];
     let (_, error) = client.call("GET /unknown", "").await;
-    assert_eq!(keys(&error), fields(&file["components"]["responses"]["Error"]));
+    check_fields(&error, &file["components"]["responses"]["Error"]);
     let words = error["cause"].as_str().unwrap().split([' ', ',']);
     let mut paths: Vec<&str> = words.filter(|word| word.starts_with('/')).collect();
     paths.sort_unstable();
     assert_eq!(paths, keys(&file["paths"]));
 
     for path in paths {
-        let [method] = keys(&file["paths"][path])[..] else { panic!("{path} has several methods") };
-        let operation = &file["paths"][path][method];
-        let mut names = Vec::new();
-        let mut request = format!("{} {path}?", method.to_uppercase());
-        for parameter in operation["parameters"].as_array().unwrap() {
-            let name = parameter["name"].as_str().unwrap();
-            if parameter["in"] == "query" {
-                names.push(name);
+        for method in ["get", "post"] {
+            let mut request = format!("{} {path}?", method.to_uppercase());
+            let Some(operation) = file["paths"][path].get(method) else {
+                assert_eq!(client.call(&request, "").await.0, 405, "{request}");
+                continue;
+            };
+            let mut names = Vec::new();
+            for parameter in operation["parameters"].as_array().unwrap() {
+                let name = parameter["name"].as_str().unwrap();
+                if parameter["in"] == "query" {
+                    names.push(name);
+                }
+                if parameter["required"] == true {
+                    request += &format!("{name}=x&");
+                } else if name == "members" {
+                    request += "members=true&";
+                }
             }
-            if parameter["required"] == true {
-                request += &format!("{name}=x&");
-            }
+            let (_, answer) = client.send(&request, &(headers(2) + "\r\nIdempotency-Key: k"), b"[]").await;
+            check_fields(&answer, &operation["responses"]["200"]);
+            let (_, error) = client.call(&format!("{request}unknown"), "[]").await;
+            assert!(error["cause"].as_str().unwrap().ends_with(&format!("{names:?}")), "{error}");
+            assert_eq!(client.send(&request, "Content-Length: 0", b"").await.0, 401);
         }
-        let (_, answer) = client.call(&request, "[]").await;
-        assert_eq!(keys(&answer), fields(&operation["responses"]["200"]), "{request}: {answer}");
-        let (_, error) = client.call(&format!("{request}unknown"), "[]").await;
-        assert!(error["cause"].as_str().unwrap().ends_with(&format!("{names:?}")), "{error}");
-        assert_eq!(client.send(&request, "Content-Length: 0", b"").await.0, 401);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_openapi_file_has_a_schema_for_each_body_and_states_the_default_limits() {
+    let file: Value = serde_json::from_str(include_str!("../../../src/http_api/openapi.json")).unwrap();
+    for (path, item) in file["paths"].as_object().unwrap() {
+        let contents = item["post"]["requestBody"]["content"].as_object().into_iter().flatten();
+        for (_, content) in contents {
+            assert!(content["schema"].is_object(), "{path}");
+        }
+    }
+    let [node] = cluster(&Network::new(), ["a"]).await;
+    let schemas = &file["components"]["schemas"];
+    assert_eq!(schemas["Group"]["maxLength"], node.max_group_len());
+    assert_eq!(schemas["Payload"]["maxLength"], node.max_payload_len());
+    assert_eq!(schemas["Key"]["maxLength"], history::MAX_KEY_LEN);
 }

@@ -27,14 +27,22 @@ fn run_guide(
     let mut users = ["?user=7", "?user=8"].map(|query| deployment.try_join(holder, query).unwrap());
     let lines = GUIDE.lines().filter(|line| line.starts_with("curl "));
     let answers: Vec<Value> = lines.map(|line| curl(line, &deployment.addresses[caller][1])).collect();
-    let position = &answers[3]["position"];
+    let position = &answers[4]["position"];
+    let results = &answers[5]["results"];
+    let stored = json!([{ "position": position, "payload": "paid" }]);
+    assert!(results[0]["position"].is_string(), "{answers:?}");
     let expected = [
         json!({ "skipped": [] }),
         json!({ "skipped": [] }),
         json!({ "count": 2, "skipped": [] }),
-        json!({ "position": position }),
+        json!({ "count": 1, "skipped": [] }),
+        json!({ "position": position, "repeat": answers[4]["repeat"] }),
+        json!({ "results": results }),
+        json!({ "messages": stored, "next": position, "has_more": false }),
         json!({ "count": 3, "missing": [] }),
+        json!({ "groups": ["user:7", "user:8"], "missing": [] }),
         json!({ "entries": [], "missing": [] }),
+        json!({ "entries": 0, "keys": 0, "missing": [] }),
         json!({ "count": 1, "missing": [], "outdated": [] }),
         json!({ "count": 1, "missing": [], "outdated": [] }),
     ];
@@ -50,7 +58,7 @@ fn run_guide(
     }
     assert_eq!(settled, expected);
     for client in users.iter_mut().chain([bystander]) {
-        for text in ["hello", "notice", "one", "two"] {
+        for text in ["hello", "notice", "one", "two", r#"{"n":3}"#] {
             assert_eq!(client.next(), Some(json!({ "text": text })));
         }
     }

@@ -1,0 +1,72 @@
+//! A list of messages for a history, which is checked as a whole before the first is published.
+
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::data::Data;
+use super::failure::{Failure, Kind};
+use super::messages::{self, Limits};
+use crate::Group;
+use crate::history::{HistoryError, MAX_KEY_LEN};
+
+/// The most messages in a batch. The answer has an entry for each.
+const MAX_MESSAGES: usize = 10_000;
+
+#[derive(Debug, PartialEq)]
+pub(super) struct Message {
+    pub(super) group: Group,
+    pub(super) key: Option<Vec<u8>>,
+    pub(super) payload: Bytes,
+}
+
+/// A message in JSON.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "an object with the fields `group` and `payload`")]
+struct Item<'a> {
+    #[serde(borrow)]
+    group: Data<'a>,
+    #[serde(borrow, default, deserialize_with = "messages::payload_field")]
+    payload: Option<Data<'a>>,
+    #[serde(borrow, default, deserialize_with = "messages::json_field")]
+    json: Option<&'a RawValue>,
+    #[serde(borrow, default)]
+    key: Option<Data<'a>>,
+}
+
+/// Fails if the history would refuse any of the messages.
+pub(super) fn parse(body: &[u8], limits: Limits) -> Result<Vec<Message>, Failure> {
+    let mut batch = Vec::new();
+    messages::for_each(body, |item: Item<'_>| {
+        if batch.len() == MAX_MESSAGES {
+            let cause = format!("a batch for a history may have at most {MAX_MESSAGES} messages");
+            return Err(Failure::new(Kind::TooLarge, cause));
+        }
+        let message = Message {
+            group: Group::from(&item.group.0),
+            key: item.key.map(|key| key.0.into_owned()),
+            payload: messages::payload_of(item.payload, item.json)?.0.into_owned().into(),
+        };
+        message.check(limits)?;
+        batch.push(message);
+        Ok(())
+    })?;
+    Ok(batch)
+}
+
+impl Message {
+    fn check(&self, limits: Limits) -> Result<(), HistoryError> {
+        self.group.check(limits.max_group_len)?;
+        let given = self.payload.len();
+        let max = limits.max_payload_len;
+        if given > max {
+            return Err(HistoryError::PayloadTooLarge { given, max });
+        }
+        if let Some(key) = &self.key
+            && !(1..=MAX_KEY_LEN).contains(&key.len())
+        {
+            return Err(HistoryError::KeyLength { given: key.len(), max: MAX_KEY_LEN });
+        }
+        Ok(())
+    }
+}
