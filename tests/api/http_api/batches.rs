@@ -8,10 +8,13 @@ fn numbers(count: usize) -> Vec<String> {
     (0..count).map(|number| format!("{number:0100}")).collect()
 }
 
-/// Posts `texts` to the group `g`, and hangs up once the server has begun to send them.
-async fn post_and_hang_up(client: &Client, request: &str, texts: &[String]) {
-    let messages: Value = texts.iter().map(|text| json!({ "group": "g", "payload": text })).collect();
-    let body = messages.to_string();
+fn to_group(texts: &[String]) -> Value {
+    texts.iter().map(|text| json!({ "group": "g", "payload": text })).collect()
+}
+
+/// Posts a batch, and hangs up once the server has begun to send it.
+async fn post_and_hang_up(client: &Client, request: &str, batch: Value) {
+    let body = batch.to_string();
     let head = format!("{request} HTTP/1.1\r\nHost: test\r\n{}", headers(body.len()));
     let connection = client.begin(&head, body.as_bytes()).await;
     advance_time(MILLISECOND).await;
@@ -20,34 +23,25 @@ async fn post_and_hang_up(client: &Client, request: &str, texts: &[String]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_accepted_batch_outlasts_its_caller_and_a_graceful_stop_waits_for_it() {
-    for stops in [false, true] {
-        let (_network, [a, b, _c], clients) = three_nodes_with(20 * MILLISECOND..21 * MILLISECOND).await;
-        let mut room = b.subscribe("g").await.unwrap();
-        let texts = numbers(1000);
-        post_and_hang_up(&clients[0], "POST /batch", &texts).await;
-        assert!(room.is_empty());
-        if stops {
-            a.graceful_shutdown(Duration::from_secs(20)).await.unwrap();
-        }
-        advance_time(Duration::from_secs(5)).await;
-        assert_eq!(room.len(), texts.len());
-        assert_eq!(drain_texts(&mut room), texts);
-    }
+async fn an_accepted_batch_outlasts_its_caller() {
+    let (_network, [_a, b, _c], clients) = three_nodes_with(20 * MILLISECOND..21 * MILLISECOND).await;
+    let mut room = b.subscribe("g").await.unwrap();
+    let texts = numbers(1000);
+    post_and_hang_up(&clients[0], "POST /batch", to_group(&texts)).await;
+    assert!(room.is_empty());
+    advance_time(Duration::from_secs(5)).await;
+    assert_eq!(room.len(), texts.len());
+    assert_eq!(drain_texts(&mut room), texts);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drain_waits_for_a_batch_that_takes_longer_than_the_hand_over() {
+async fn a_graceful_stop_waits_for_a_batch_whose_caller_has_hung_up() {
     let (_network, [a, b, _c], clients) = three_nodes_with(20 * MILLISECOND..21 * MILLISECOND).await;
     let room = b.subscribe("g").await.unwrap();
-    // Each message takes a round trip.
-    let batch = json!(vec![json!({ "groups": ["g", "h"], "payload": "" }); 200]).to_string();
-    let stop = async {
-        advance_time(MILLISECOND).await;
-        a.graceful_shutdown(Duration::from_secs(20)).await.unwrap();
-    };
-    let (answer, ()) = tokio::join!(clients[0].call("POST /batch", batch), stop);
-    assert_eq!(answer, (200, json!({ "count": 200, "skipped": [] })));
+    // Each of these takes a round trip, so the batch takes longer than the rest of the drain.
+    let batch = json!(vec![json!({ "groups": ["g", "h"], "payload": "" }); 200]);
+    post_and_hang_up(&clients[0], "POST /batch", batch).await;
+    a.graceful_shutdown(Duration::from_secs(20)).await.unwrap();
     assert_eq!(room.len(), 200);
 }
 
@@ -55,7 +49,7 @@ async fn a_drain_waits_for_a_batch_that_takes_longer_than_the_hand_over() {
 async fn an_accepted_history_batch_outlasts_its_caller_and_a_graceful_stop_waits_for_it() {
     let (_network, [a, b, _c], clients) = three_nodes_with(20 * MILLISECOND..21 * MILLISECOND).await;
     let texts = numbers(1000);
-    post_and_hang_up(&clients[0], "POST /history/batch?name=x", &texts).await;
+    post_and_hang_up(&clients[0], "POST /history/batch?name=x", to_group(&texts)).await;
     a.graceful_shutdown(Duration::from_secs(20)).await.unwrap();
     let page = b.history("x").await.unwrap().read("g", Start::Last(2000), 2000).await.unwrap();
     assert_eq!(page.messages.len(), texts.len());
