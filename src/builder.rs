@@ -212,6 +212,7 @@ fn extensions(handlers: Handlers) -> Vec<Box<dyn Extension>> {
         Box::<crate::presence::driver::Presences>::default(),
         Box::new(handlers),
         Box::<crate::removals::Removals>::default(),
+        Box::<crate::muster::DrainGuards>::default(),
         #[cfg(feature = "websocket")]
         Box::<crate::websocket::metrics::Totals>::default(),
         Box::new(crate::telemetry::report::Reporter),

@@ -53,10 +53,11 @@ pub(crate) enum Capability {
     ConfigDigests = 30,
     HistoryRanks = 31,
     ActorLists = 32,
+    HistoryPages = 33,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 30] = [
+const ALL: [(Capability, &str); 31] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -87,6 +88,7 @@ const ALL: [(Capability, &str); 30] = [
     (Capability::ConfigDigests, "config-digests"),
     (Capability::HistoryRanks, "history-ranks"),
     (Capability::ActorLists, "actor-lists"),
+    (Capability::HistoryPages, "history-pages"),
 ];
 
 impl Capability {
@@ -135,6 +137,7 @@ impl Capability {
 /// | `config-digests` | The node accepts a digest of the owners that a cache knows, and compressed cache frames. Other nodes get all owners once per link. |
 /// | `history-ranks` | As a history's primary, the node evicts expired groups first and each group's newest message last at a backup's request. An older primary is asked only for an amount. |
 /// | `actor-lists` | The node lists its moving actors for a node that takes their partition over after a crash. The partition's other keys wait for an older node's actors to stop. |
+/// | `history-pages` | As a history's primary, the node answers a read with no more messages than the reader wants. An older primary sends up to 256. |
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Capabilities(u64);
 
@@ -197,10 +200,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 222, 255, 255, 1, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 222, 255, 255, 3, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines","history-changes","cache-shrinks","cluster-ages","removals","actor-turns","zones","short-renewals","config-digests","history-ranks","actor-lists"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines","history-changes","cache-shrinks","cluster-ages","removals","actor-turns","zones","short-renewals","config-digests","history-ranks","actor-lists","history-pages"]"#
         );
     }
 
