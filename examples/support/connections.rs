@@ -171,7 +171,7 @@ async fn acquire_protection(slot: &Slot) -> bool {
 /// The body has the form of the HTTP API's errors.
 fn refusal() -> Response {
     let body = json!({ "error": "unavailable", "cause": "the server is full", "may_have_applied": false });
-    let headers = [(header::CONTENT_TYPE, "application/json")];
+    let headers = [(header::CONTENT_TYPE, "application/json"), (header::RETRY_AFTER, "1")];
     (StatusCode::SERVICE_UNAVAILABLE, headers, format!("{body}\n")).into_response()
 }
 

@@ -11,13 +11,14 @@
 #![cfg_attr(feature = "cache", doc = "* [`owners`]: your own state for whole partitions of keys.")]
 #![cfg_attr(feature = "cache", doc = "* [`cache`]: shared data, counters and database rows.")]
 #![cfg_attr(feature = "cache", doc = "* [`strong`]: a linearizable cache.")]
+//! * [`ring`]: your own cache or partitions on the ring.
 //! * [`failures`]: crashes, pauses and network splits.
 #![cfg_attr(feature = "cache", doc = "* [`zones`]: surviving the loss of a host or an availability zone.")]
 //! * [`timeouts`]: the timeouts, and how they depend on each other.
 #![cfg_attr(feature = "tcp-no-provider", doc = "* [`tcp`]: connecting machines directly.")]
 #![cfg_attr(feature = "tcp-no-provider", doc = "* [`security`]: shared secrets and TLS.")]
 #![cfg_attr(feature = "nats-no-provider", doc = "* [`nats`]: connecting through NATS.")]
-//! * [`own_transport`]: connecting over your own sockets.
+//! * [`own_transport`]: connecting over your own network.
 //! * [`operations`]: probes, rollouts, Kubernetes and metrics.
 //! * [`troubleshooting`]: causes and remedies, by symptom and by log line.
 //! * [`alerts`]: alert rules for Prometheus.
@@ -213,7 +214,25 @@ pub mod own_transport {
     #![cfg_attr(feature = "conformance", doc = "[`Harness`]: crate::testing::conformance::Harness")]
     //! [`Harness`]: crate#cargo-features
     //! [`Transport`]: crate::transport::Transport
+    #![cfg_attr(
+        feature = "tcp-no-provider",
+        doc = "[`build_with`]: crate::transport::tcp::TcpBuilder::build_with"
+    )]
+    //! [`build_with`]: crate#cargo-features
+    //! [`first_hop`]: crate::Muster::first_hop
+    #![cfg_attr(
+        feature = "tcp-no-provider",
+        doc = "[`on_start`]: crate::transport::tcp::TcpBuilder::on_start"
+    )]
+    //! [`on_start`]: crate#cargo-features
+    #![cfg_attr(
+        feature = "tcp-no-provider",
+        doc = "[`report_offline`]: crate::transport::tcp::TcpTransport::report_offline"
+    )]
+    //! [`report_offline`]: crate#cargo-features
     //! [endpoint-module]: crate::transport::endpoint
+    #![cfg_attr(feature = "nats-no-provider", doc = "[nats]: crate::guide::nats")]
+    //! [nats]: crate#cargo-features
     //!
     #![doc = include_str!("own_transport.md")]
 }
@@ -226,6 +245,7 @@ pub mod owners {
     //! [majority]: crate::guide::failures#the-majority
     //! [owners-module]: crate::owners
     //! [probes]: crate::guide::operations#probes
+    //! [ring]: crate::guide::ring
     //! [timeouts]: crate::guide::timeouts
     //!
     #![doc = include_str!("owners.md")]
@@ -252,6 +272,20 @@ pub mod publishing {
     //! [removal]: crate::guide::rooms#removing-a-user
     //!
     #![doc = include_str!("publishing.md")]
+}
+
+pub mod ring {
+    //! [`Ring`]: crate::Ring
+    #![cfg_attr(feature = "cache", doc = "[actors]: crate::guide::actors")]
+    //! [actors]: crate#cargo-features
+    //! [apart]: crate::guide::failures#two-clusters-that-formed-apart
+    #![cfg_attr(feature = "cache", doc = "[cache]: crate::guide::cache")]
+    //! [cache]: crate#cargo-features
+    #![cfg_attr(feature = "cache", doc = "[owners]: crate::guide::owners")]
+    //! [owners]: crate#cargo-features
+    //! [requests-module]: crate::requests
+    //!
+    #![doc = include_str!("ring.md")]
 }
 
 pub mod rooms {
@@ -321,6 +355,7 @@ pub mod strong {
 #[cfg(feature = "tcp-no-provider")]
 pub mod tcp {
     //! [apart]: crate::guide::failures#two-clusters-that-formed-apart
+    //! [own-transport]: crate::guide::own_transport
     //! [security]: crate::guide::security
     //! [tcp-module]: crate::transport::tcp
     //!
