@@ -57,6 +57,18 @@ pub(crate) struct Connection {
     stall: Option<Pin<Box<Sleep>>>,
 }
 
+impl Connection {
+    /// Passes the result of a write on, unless writes have been pending for the whole timeout.
+    fn limit_stall(&mut self, cx: &mut Context<'_>, written: Poll<Result<usize>>) -> Poll<Result<usize>> {
+        if written.is_ready() {
+            self.stall = None;
+            return written;
+        }
+        let stall = self.stall.get_or_insert_with(|| Box::pin(sleep(self.timeout)));
+        stall.as_mut().poll(cx).map(|()| Err(ErrorKind::TimedOut.into()))
+    }
+}
+
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buf)
@@ -65,7 +77,9 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<Result<usize>> {
-        self.poll_write_vectored(cx, &[IoSlice::new(buf)])
+        let this = self.get_mut();
+        let written = Pin::new(&mut this.stream).poll_write(cx, buf);
+        this.limit_stall(cx, written)
     }
 
     fn poll_write_vectored(
@@ -73,14 +87,9 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<Result<usize>> {
-        let Self { stream, timeout, stall } = self.get_mut();
-        let written = Pin::new(stream).poll_write_vectored(cx, bufs);
-        if written.is_ready() {
-            *stall = None;
-            return written;
-        }
-        let stall = stall.get_or_insert_with(|| Box::pin(sleep(*timeout)));
-        stall.as_mut().poll(cx).map(|()| Err(ErrorKind::TimedOut.into()))
+        let this = self.get_mut();
+        let written = Pin::new(&mut this.stream).poll_write_vectored(cx, bufs);
+        this.limit_stall(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {
