@@ -178,7 +178,8 @@ impl Broadcasts {
         let accepted = if reentry::is_delivering() || self.has_queued(&broadcast.group) {
             self.enqueue(driver, broadcast, Call { caller: Caller::Detached, wait }, Mode::Detached).is_ok()
         } else {
-            match Self::start(driver, broadcast, LocalMode::Detached, Approach::default()) {
+            let approach = Approach { is_unhurried: !self.is_watched(), ..Approach::default() };
+            match Self::start(driver, broadcast, LocalMode::Detached, approach) {
                 Err(NotStarted::Refused(broadcast, refusal)) => {
                     wait.record_refusal(&refusal, &driver.stats.waits);
                     let call = Call { caller: Caller::Detached, wait };
@@ -191,15 +192,19 @@ impl Broadcasts {
         accepted
     }
 
-    /// Starts a broadcast when there is capacity, and waits for its receipt unless it is at-most-once.
+    /// Starts a broadcast when there is capacity, and waits for its receipt unless it is at-most-once. If
+    /// `is_unhurried`, that may be a few milliseconds late.
     pub(super) async fn broadcast(
         &self,
         driver: &Arc<Driver>,
         mut broadcast: NewCast,
+        is_unhurried: bool,
     ) -> Result<(BroadcastId, Option<Outcome>), BroadcastError> {
         let receipt = if broadcast.at_most_once { None } else { Some(self.receipts.expect_one()) };
         broadcast.ticket = receipt.as_ref().map(|receipt| receipt.ticket);
-        let started = match self.begin(driver, broadcast, true)? {
+        let is_unhurried = is_unhurried && !self.is_watched();
+        let approach = Approach { look_ahead: true, waited_for: None, is_unhurried };
+        let started = match self.begin(driver, broadcast, approach)? {
             Beginning::Started(started) => started,
             Beginning::Queued(queued) => queued.await?,
         };
@@ -254,7 +259,7 @@ impl Broadcasts {
         &self,
         driver: &Arc<Driver>,
         mut broadcast: NewCast,
-        look_ahead: bool,
+        approach: Approach<'_>,
     ) -> Result<Beginning, BroadcastError> {
         let group = &broadcast.group;
         let mut wait = Wait::default();
@@ -262,12 +267,7 @@ impl Broadcasts {
             && !self.must_queue(group)
             && !driver.deliveries.should_yield_for(driver, group)
         {
-            match Self::start(
-                driver,
-                broadcast,
-                LocalMode::Awaited,
-                Approach { look_ahead, waited_for: None },
-            ) {
+            match Self::start(driver, broadcast, LocalMode::Awaited, approach) {
                 Ok(started) => return Ok(Beginning::Started(started)),
                 Err(NotStarted::Failed(error)) => return Err(error),
                 Err(NotStarted::Refused(refused, refusal)) => {
@@ -398,7 +398,7 @@ impl Broadcasts {
         let Some((mut entry, broadcast)) = next.flatten() else { return false };
         let group = broadcast.group.clone();
         let Call { caller, wait } = &mut entry.caller;
-        let approach = Approach { look_ahead: false, waited_for: entry.waited_for.as_ref() };
+        let approach = Approach { waited_for: entry.waited_for.as_ref(), ..Approach::default() };
         let result = match driver.contain("broadcast", || Self::attempt(driver, caller, broadcast, approach))
         {
             Some(Ok(started)) => Ok(started),

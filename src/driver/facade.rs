@@ -162,7 +162,16 @@ impl Driver {
         self: &Arc<Self>,
         broadcast: NewCast,
     ) -> impl Future<Output = Result<(BroadcastId, Option<Outcome>), BroadcastError>> {
-        self.broadcasts.broadcast(self, broadcast)
+        self.broadcast_paced(broadcast, false)
+    }
+
+    /// Does the same. If `is_unhurried`, the receipt may be a few milliseconds late.
+    pub(crate) fn broadcast_paced(
+        self: &Arc<Self>,
+        broadcast: NewCast,
+        is_unhurried: bool,
+    ) -> impl Future<Output = Result<(BroadcastId, Option<Outcome>), BroadcastError>> {
+        self.broadcasts.broadcast(self, broadcast, is_unhurried)
     }
 
     /// Starts or queues a broadcast without waiting. Returns `false` if there is no capacity.

@@ -185,7 +185,9 @@ impl Driver {
     fn data_frame(self: &Arc<Self>, peer: &Peer, frame: Frame, now: Time) {
         match wire::decode_data(&frame) {
             Ok(message) => {
+                let is_unhurried = wire::allows_late_ack(&frame);
                 let mut arrival = Arrival::new(peer, message, frame.body);
+                arrival.is_unhurried = is_unhurried;
                 self.deliveries.receive_broadcasts(self, &mut arrival, now);
             }
             Err(error) => {

@@ -3,7 +3,6 @@
 //! Through the `Wire`, the relay also tells the gap tracker which broadcasts a disconnected peer misses, so that the
 //! peer's members can be told later.
 
-use std::borrow::Borrow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,13 +16,15 @@ use crate::node::Time;
 use crate::node::message::{Cast, DataMessage};
 use crate::node::relay::{Body, Sent, Wire};
 use crate::transport::{Frame, Lane, SendError};
-use crate::types::{Group, Peer};
+use crate::types::{BroadcastId, Group, Peer};
 use crate::wire;
+use crate::wire::capabilities::Capability;
 
 /// A data frame before its encoding.
 pub(super) struct DataFrame {
     message: DataMessage,
     body: Body,
+    allows_late_ack: bool,
 }
 
 /// Sends the frames of one input when it is dropped, so the caller must hold no lock then.
@@ -31,12 +32,14 @@ pub(crate) struct Out<'a> {
     driver: &'a Driver,
     /// The sessions whose queues must be flushed. One may be listed several times.
     touched: SmallVec<[Arc<Session>; 4]>,
+    /// The broadcast whose frames allow a late acknowledgement.
+    unhurried: Option<BroadcastId>,
 }
 
 impl<'a> Out<'a> {
     #[inline]
     pub(super) fn new(driver: &'a Driver) -> Self {
-        Self { driver, touched: SmallVec::new() }
+        Self { driver, touched: SmallVec::new(), unhurried: None }
     }
 
     /// Makes the next flush offer the refused frames of `sessions` again. A transport does not report that it has
@@ -54,7 +57,13 @@ impl<'a> Out<'a> {
             index += 1;
             // After `NoLink`, the end of the session discards the frame.
             let send = |frame: &DataFrame| {
-                send_data(&driver.carrier, &session.peer, &frame.message, &frame.body) == Sent::Accepted
+                let DataFrame { message, body, allows_late_ack } = frame;
+                let head = if *allows_late_ack {
+                    wire::encode_unhurried_data(message)
+                } else {
+                    wire::encode_data(message)
+                };
+                send_data(&driver.carrier, &session.peer, head, body) == Sent::Accepted
             };
             match session.data_queue().flush(send) {
                 Flushed::Done => {}
@@ -77,9 +86,11 @@ impl<'a> Out<'a> {
     #[inline]
     fn push(&mut self, to: &Peer, message: &DataMessage<&Cast>, body: impl FnOnce() -> Body) -> Sent {
         if !self.driver.carrier.allows_deferred_sends() {
-            return send_data(&self.driver.carrier, to, message, &body());
+            return send_data(&self.driver.carrier, to, wire::encode_data(message), &body());
         }
-        let frame = || {
+        let (DataMessage::Route { cast, .. } | DataMessage::Deliver { cast, .. }) = *message;
+        let is_unhurried = self.unhurried.as_ref() == Some(&cast.id);
+        let frame = |allows_late_ack| {
             let message = match *message {
                 DataMessage::Route { cast, hash, sent_to } => {
                     DataMessage::Route { cast: cast.clone(), hash, sent_to }
@@ -88,14 +99,15 @@ impl<'a> Out<'a> {
                     DataMessage::Deliver { cast: cast.clone(), targeted }
                 }
             };
-            DataFrame { message, body: body() }
+            DataFrame { message, body: body(), allows_late_ack }
         };
         // Looked up for each frame, because a session may be replaced between two inputs of the node.
         let sent = self.driver.sessions.with(to, |session| {
             if self.touched.last().is_none_or(|last| !Arc::ptr_eq(last, session)) {
                 self.touched.push(session.clone());
             }
-            session.data_queue().push(frame)
+            let reads_mark = || session.capabilities().is_some_and(|all| all.has(Capability::LateAcks));
+            session.data_queue().push(|| frame(is_unhurried && reads_mark()))
         });
         sent.unwrap_or(Sent::NoLink)
     }
@@ -119,6 +131,10 @@ impl Wire for Out<'_> {
         self.push(to, &message, || body.clone())
     }
 
+    fn allow_late_acks(&mut self, id: &BroadcastId) {
+        self.unhurried = Some(id.clone());
+    }
+
     fn records_broadcasts(&self) -> bool {
         self.driver.gaps.needs_broadcasts()
     }
@@ -140,9 +156,9 @@ impl Wire for Out<'_> {
     }
 }
 
-/// Encodes a data frame, and offers it to the transport.
-fn send_data(carrier: &Carrier, to: &Peer, message: &DataMessage<impl Borrow<Cast>>, body: &Body) -> Sent {
-    let Some(head) = wire::encode_data(message) else { return Sent::NoLink };
+/// Offers a data frame to the transport. `head` is `None` if it could not be encoded.
+fn send_data(carrier: &Carrier, to: &Peer, head: Option<Bytes>, body: &Body) -> Sent {
+    let Some(head) = head else { return Sent::NoLink };
     let mut sent = carrier.offer(to, Frame::new(Lane::Data, head, body.bytes().clone()));
     // The limits were checked against `max_frame` at the start, so the transport breaks its contract.
     if let Some(Err(SendError::TooLarge(frame))) = &sent {

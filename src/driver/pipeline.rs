@@ -16,7 +16,7 @@ use super::waits::Wait;
 use crate::error::BroadcastError;
 use crate::node::Ticket;
 use crate::node::message::MOST_IN_RUN;
-use crate::node::relay::{Credit, Limit, NewCast};
+use crate::node::relay::{Approach, Credit, Limit, NewCast};
 use crate::types::NodeId;
 
 /// The state behind a [`Publisher`](crate::Publisher), which keeps many broadcasts in flight.
@@ -94,7 +94,7 @@ impl Pipeline {
             broadcast.ticket = Some(self.ticket);
             cost = Some(Credit::cost_of(&broadcast));
         }
-        match self.driver.broadcasts.begin(&self.driver, broadcast, false)? {
+        match self.driver.broadcasts.begin(&self.driver, broadcast, Approach::default())? {
             Beginning::Started(started) => return self.record(started, cost),
             Beginning::Queued(queued) => self.queued = Some((queued, cost)),
         }

@@ -25,7 +25,7 @@ use super::transfers::{Transfers, apply_transfers};
 use crate::config::Zone;
 use crate::node::hashing::SeededState;
 use crate::runtime::sync::Mutex;
-use crate::transport::{Frame, Lane, SendError};
+use crate::transport::{Frame, Lane, SendError, Unhurried};
 use crate::types::{NodeId, Peer};
 use crate::wire;
 use crate::wire::calls::MAX_OPEN;
@@ -223,10 +223,11 @@ impl Session {
             && !sender.ended
         {
             while !sender.busy {
-                let Some((message, more)) = driver.node.poll_acks(peer) else { return };
-                let Some(head) = wire::encode_outbound(&message) else { continue };
+                let Some(acks) = driver.node.poll_acks(peer) else { return };
+                let Some(head) = wire::encode_outbound(&acks.message) else { continue };
+                let _unhurried = Unhurried::when(acks.may_be_late && !driver.broadcasts.is_watched());
                 match driver.carrier.try_send(peer, Frame { lane: Lane::Control, head, body: Bytes::new() }) {
-                    Ok(()) if !more => return,
+                    Ok(()) if !acks.has_more => return,
                     Ok(()) => {}
                     Err(SendError::TooLarge(frame)) => driver.carrier.record_too_large(peer, &frame),
                     Err(SendError::Busy(frame) | SendError::NoLink(frame)) => {

@@ -125,7 +125,8 @@ impl Stream for HistorySubscription {
 }
 
 impl HistorySubscription {
-    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<Option<HistoryEvent>> {
+    /// Polls for the next event, without spending the task's budget.
+    pub(crate) fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<Option<HistoryEvent>> {
         let Self { follower, id, cursor } = self;
         loop {
             let event = match follower.poll(*id, cursor.mark(), context.waker()) {

@@ -53,6 +53,8 @@ pub struct BroadcastOptions {
     pub delivery: Delivery,
     /// Metadata that is delivered with the payload, at most [`MAX_HEADERS_LEN`] bytes in total.
     pub headers: Vec<(String, Bytes)>,
+    /// True if the receipt may be late; see [`BroadcastOptions::late_receipt`].
+    pub late_receipt: bool,
 }
 
 impl BroadcastOptions {
@@ -67,6 +69,17 @@ impl BroadcastOptions {
     #[must_use]
     pub fn delivery(mut self, delivery: Delivery) -> Self {
         self.delivery = delivery;
+        self
+    }
+
+    /// Lets the receipt arrive up to 5 ms later for each of its two hops, which saves CPU time on a busy TCP cluster.
+    ///
+    /// The acknowledgements then share their writes with other frames. Members receive the broadcast as soon as without
+    /// this option, and the receipt means the same. Do not use it in a loop that awaits each broadcast, because the
+    /// delays add up.
+    #[must_use]
+    pub fn late_receipt(mut self) -> Self {
+        self.late_receipt = true;
         self
     }
 
@@ -337,9 +350,10 @@ impl Muster {
         options: BroadcastOptions,
     ) -> Result<Receipt, BroadcastError> {
         let driver = self.driver();
+        let is_unhurried = options.late_receipt;
         let request = prepare_broadcast(driver, group.into(), payload.into(), options);
         let request = coop::spend_on_error(request).await?;
-        let (id, outcome) = driver.broadcast(request).await?;
+        let (id, outcome) = driver.broadcast_paced(request, is_unhurried).await?;
         Ok(Receipt::of(id, outcome))
     }
 

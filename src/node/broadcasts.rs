@@ -36,7 +36,7 @@ impl<M: Clone> Node<M> {
 
     /// Starts a broadcast, or returns the cause of its refusal.
     pub(crate) fn try_broadcast(&self, broadcast: &NewCast, wire: &mut impl Wire) -> Attempt {
-        self.begin_broadcast(broadcast, Approach { look_ahead: true, waited_for: None }, wire, |_| {})
+        self.begin_broadcast(broadcast, Approach { look_ahead: true, ..Approach::default() }, wire, |_| {})
     }
 
     /// Like [`Node::try_broadcast`], and passes the relay to `then` before it is unlocked.
@@ -49,7 +49,7 @@ impl<M: Clone> Node<M> {
     ) -> Attempt {
         let begin = |known: Option<&Destination<'_>>| {
             self.relay.with(|relay| {
-                let attempt = relay.try_broadcast(broadcast, known, approach.waited_for, self, wire);
+                let attempt = relay.try_broadcast(broadcast, known, approach, self, wire);
                 then(relay);
                 attempt
             })

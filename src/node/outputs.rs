@@ -3,7 +3,7 @@
 use smallvec::SmallVec;
 
 use super::message::{Message, SelectiveProgress};
-use super::relay::{Confirmed, Relay};
+use super::relay::{Acks, Confirmed, Relay};
 use super::{Effect, Node, NodeEvent, Time};
 use crate::types::{Group, Lane, Peer};
 
@@ -89,12 +89,11 @@ impl<M: Clone> Node<M> {
     /// The node treats a returned message as sent. The caller must pass it to the transport or report the
     /// peer as down.
     pub fn poll_outbound(&self, to: &Peer, lane: Lane, now: Time) -> Option<Outbound> {
-        self.poll_lane(to, lane, now, |relay| Some(relay.poll_acks(to)?.0), Outbound::Message)
+        self.poll_lane(to, lane, now, |relay| Some(relay.poll_acks(to)?.message), Outbound::Message)
     }
 
-    /// Like [`Node::poll_outbound`], for the messages of an [`Action::Acknowledge`] only. Also returns `true` if
-    /// another may be pending.
-    pub(crate) fn poll_acks(&self, to: &Peer) -> Option<(Outbound, bool)> {
+    /// Like [`Node::poll_outbound`], for the messages of an [`Action::Acknowledge`] only.
+    pub(crate) fn poll_acks(&self, to: &Peer) -> Option<Acks> {
         self.relay.with(|relay| relay.poll_acks(to))
     }
 

@@ -19,6 +19,7 @@ enum Corked {
 
 thread_local! {
     static CORKED: Cell<Corked> = const { Cell::new(Corked::None) };
+    static IS_UNHURRIED: Cell<bool> = const { Cell::new(false) };
     /// True if `POSTPONED` may have an entry.
     static OWES: Cell<bool> = const { Cell::new(false) };
     static POSTPONED: RefCell<Vec<Arc<RawHandle>>> = const { RefCell::new(Vec::new()) };
@@ -59,9 +60,33 @@ impl Drop for Cork {
     }
 }
 
-/// Starts the write of a connection of `driver`: at once, or when this thread's [`Cork`] is dropped.
+/// A guard under which the frames that this thread sends may wait a few milliseconds for their connection's next write.
+pub(crate) struct Unhurried {
+    before: bool,
+}
+
+impl Unhurried {
+    /// Has that effect only if `may_wait` is true.
+    #[inline]
+    pub(crate) fn when(may_wait: bool) -> Self {
+        Self { before: IS_UNHURRIED.replace(may_wait) }
+    }
+}
+
+impl Drop for Unhurried {
+    #[inline]
+    fn drop(&mut self) {
+        IS_UNHURRIED.set(self.before);
+    }
+}
+
+/// Starts the write of a connection of `driver`: at once, when this thread's [`Cork`] is dropped, or later if the
+/// thread is [`Unhurried`].
 #[inline]
 pub(super) fn write(driver: &LinkDriver, handle: Arc<RawHandle>) {
+    if IS_UNHURRIED.get() && handle.try_defer() {
+        return;
+    }
     let mut write_now = Some(handle);
     let is_corked = [Corked::All, Corked::Reading(driver)].contains(&CORKED.get());
     if is_corked {

@@ -46,7 +46,7 @@ use bytes::Bytes;
 use crate::types::{NodeId, Peer};
 
 pub use crate::types::Lane;
-pub(crate) use cork::Cork;
+pub(crate) use cork::{Cork, Unhurried};
 pub(crate) use driver::LinkSampler;
 pub use problem::Problem;
 

@@ -257,15 +257,20 @@ impl ClientHandle {
 
     /// Broadcasts with `options`, such as a header for latest values. The client is left out only if they say so.
     ///
+    /// After a pause of 25 ms since the client's last broadcast, this and [`ClientHandle::broadcast_to_others`] allow a
+    /// [late receipt](BroadcastOptions::late_receipt). A client that sends faster is not slowed down by it.
+    ///
     /// # Errors
     /// The same as [`ClientHandle::broadcast_to_others`].
     pub async fn broadcast_with(
         &self,
         group: impl Into<Group>,
         payload: impl Into<Bytes>,
-        options: BroadcastOptions,
+        mut options: BroadcastOptions,
     ) -> Result<Receipt, ClientError> {
         let group = self.check_sender(group.into())?;
+        let now = self.0.layer.now();
+        options.late_receipt |= self.0.update(|state, _| state.handle_broadcast(now));
         Ok(Box::pin(self.0.layer.muster.broadcast_with(group, payload, options)).await?)
     }
 

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use super::guards::Guards;
 use super::layer::Layer;
-use super::state::{Account, Batch, ClientState, Close, Encoding, Limits, Turn};
+use super::state::{Account, Batch, ClientState, Close, Encoding, Limits, Listed, Turn};
 use super::stream::{BoxedStream, SharedStream};
 use super::{ClientError, Event, Incoming};
 use crate::delivery::{Gap, GapCause, Message, Offer};
@@ -89,7 +89,7 @@ impl Connection {
         if wakes.writer
             && let Some(this) = self.this.upgrade()
         {
-            self.layer.writer_of(&self.id).add(this);
+            self.layer.writers.add(this);
         }
         if let Some(task) = task {
             task.wake();
@@ -169,9 +169,9 @@ impl Connection {
         }
     }
 
-    /// Takes the writer's turn. Returns the time at which to call again with `has_rested`, if the client must rest.
-    pub(super) fn write(self: &Arc<Self>, batch: &mut Batch, has_rested: bool, now: Time) -> Option<Time> {
-        match self.update(|state, _| state.begin_write(batch, has_rested, now)) {
+    /// Takes the writer's turn. Returns the time at which to call again, if the client must rest.
+    pub(super) fn write(self: &Arc<Self>, batch: &mut Batch, listed: Listed, now: Time) -> Option<Time> {
+        match self.update(|state, _| state.begin_write(batch, listed)) {
             Turn::Write => {}
             Turn::Rest(until) => return Some(until),
             Turn::Skip => return None,

@@ -21,6 +21,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::connection::{Connection, State};
 use super::entering::Entering;
+use super::feed_reader::{self, Audience};
 use super::hubs::{Hub, Hubs};
 use super::layer::{Layer, OwnedTask};
 use super::state::{Account, Close, Encoding};
@@ -31,8 +32,6 @@ use crate::types::Group;
 
 /// The wait before another attempt to subscribe, while the group is unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The deliveries after which a feed yields, about a millisecond of work.
-const DELIVERIES_PER_TURN: usize = 8192;
 
 /// The name of a history, and a group.
 type FeedKey = (String, Group);
@@ -124,27 +123,36 @@ async fn subscribe(history: &History, group: &Group, start: Start) -> Option<Box
 
 /// Until the feed has a position, and after it has ended, each follower reads by itself.
 async fn run_feed(feed: Arc<Feed>, layer: Arc<Layer>, history: History, group: Group) {
-    let Some(mut subscription) = subscribe(&history, &group, Start::Now).await else { return };
+    let Some(subscription) = subscribe(&history, &group, Start::Now).await else { return };
     feed.followers.lock().position = Some(subscription.position());
     feed.advanced.notify_waiters();
-    let mut deliveries = 0;
-    while let Some(event) = subscription.recv().await {
-        let encoding = encode(&layer, &group, &event);
-        deliveries += feed.deliver(&group, &encoding, event.position());
-        if deliveries >= DELIVERIES_PER_TURN {
-            deliveries = 0;
-            tokio::task::yield_now().await;
-        }
-    }
+    feed_reader::run(subscription, Room { feed: feed.clone(), layer, group }).await;
     let followers = std::mem::take(&mut *feed.followers.lock());
     drop(followers);
 }
 
+/// The live followers of one room.
+struct Room {
+    feed: Arc<Feed>,
+    layer: Arc<Layer>,
+    group: Group,
+}
+
+impl Audience for Room {
+    fn len(&self) -> usize {
+        self.feed.followers.lock().live.len()
+    }
+
+    fn deliver(&self, event: &HistoryEvent) {
+        let encoding = encode(&self.layer, &self.group, event);
+        self.feed.deliver(&self.group, &encoding, event.position());
+    }
+}
+
 impl Feed {
-    /// Queues an event for the live followers, and pauses those that have no space. Returns their number.
-    fn deliver(&self, group: &Group, encoding: &Encoding, position: Position) -> usize {
+    /// Queues an event for the live followers, and pauses those that have no space.
+    fn deliver(&self, group: &Group, encoding: &Encoding, position: Position) {
         let mut followers = self.followers.lock();
-        let count = followers.live.len();
         let mut full = Vec::new();
         for (number, live) in &followers.live {
             live.connection.update(|state, limits| {
@@ -167,7 +175,6 @@ impl Feed {
         }
         drop(followers);
         self.advanced.notify_waiters();
-        count
     }
 }
 

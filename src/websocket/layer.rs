@@ -10,11 +10,10 @@ use super::admission::{Admission, Stage};
 use super::encoder::Encoder;
 use super::metrics::{Metrics, Totals};
 use super::state::Close;
-use super::writer::Writer;
+use super::writer::Writers;
 use crate::driver::ScopeState;
 use crate::muster::Muster;
 use crate::node::Time;
-use crate::types::MemberId;
 
 pub(super) struct Layer {
     pub(super) muster: Muster,
@@ -26,8 +25,7 @@ pub(super) struct Layer {
     pub(super) feeds: super::history::Feeds,
     #[cfg(feature = "presence")]
     pub(super) rosters: super::presence::Rosters,
-    /// Never empty.
-    writers: Box<[Arc<Writer>]>,
+    pub(super) writers: Writers,
     _tasks: Vec<OwnedTask>,
 }
 
@@ -51,12 +49,12 @@ impl Layer {
         let driver = muster.driver();
         let metrics = Totals::start(driver);
         let workers = driver.runtime.metrics().num_workers().max(1);
-        let writers: Box<[Arc<Writer>]> = (0..workers).map(|_| Arc::default()).collect();
+        let writers = Writers::new(workers);
         Arc::new_cyclic(|this| {
             let mut tasks =
                 vec![OwnedTask::spawn(muster, close_with_scope(this.clone(), driver.state.subscribe()))];
-            for writer in &writers {
-                tasks.push(OwnedTask::spawn(muster, writer.clone().run(driver.clone())));
+            for task in writers.tasks(driver, options.write_interval) {
+                tasks.push(OwnedTask::spawn(muster, task));
             }
             Self {
                 muster: muster.clone(),
@@ -76,10 +74,6 @@ impl Layer {
 
     pub(super) fn now(&self) -> Time {
         self.muster.driver().now()
-    }
-
-    pub(super) fn writer_of(&self, client: &MemberId) -> &Writer {
-        &self.writers[client.number as usize % self.writers.len()]
     }
 }
 

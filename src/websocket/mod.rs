@@ -86,6 +86,8 @@ mod encoder;
 mod entering;
 mod error;
 mod event;
+#[cfg(feature = "history")]
+mod feed_reader;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
 mod guards;
@@ -102,6 +104,7 @@ mod origins;
 mod presence;
 mod probes;
 mod request;
+mod rests;
 mod sockets;
 mod state;
 mod stream;

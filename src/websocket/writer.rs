@@ -1,17 +1,22 @@
 //! The tasks that write to the sockets, one for each worker of the runtime.
 //!
-//! A delivery wakes no task of its client. It queues the frame and adds the client to its writer's list, and the writer
-//! takes all listed clients in turn.
+//! A delivery wakes no task of its client. It queues the frame and adds the client to a writer's list, and the writer
+//! takes all listed clients in one *round*. The first writer does all the work for as long as it keeps up, because a
+//! second one would wake a second thread for each broadcast.
+//!
+//! A quiet client is written to at once, and a busy one [rests](super::rests) between its writes.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::task::coop::unconstrained;
 use tokio::time::timeout_at;
 
 use super::connection::Connection;
-use super::state::Batch;
+use super::rests::Rests;
+use super::state::{Batch, Listed};
 use crate::driver::Driver;
 use crate::node::Time;
 use crate::runtime::bounded_yield::BoundedYield;
@@ -19,10 +24,17 @@ use crate::runtime::sync::Mutex;
 
 /// The writes between two yields, about half a millisecond of work.
 const WRITES_PER_TURN: usize = 64;
+/// The length of a list from which clients go to the next writer, about 10 ms of work.
+const FULL_LIST: usize = 1024;
+
+/// The writers of a node. Never empty.
+pub(super) struct Writers(Box<[Arc<Writer>]>);
 
 #[derive(Default)]
-pub(super) struct Writer {
+struct Writer {
     list: Mutex<List>,
+    /// The length of the list, for threads that only choose a writer.
+    listed: AtomicUsize,
     has_work: Notify,
 }
 
@@ -37,33 +49,71 @@ struct List {
 struct Task {
     writer: Arc<Writer>,
     driver: Arc<Driver>,
-    /// The clients that wait for the end of their write interval, by the millisecond in which it ends.
-    resting: BTreeMap<Time, Vec<Arc<Connection>>>,
+    rests: Rests<Arc<Connection>>,
     batch: Batch,
+    /// The writes since the last yield.
     writes: usize,
 }
 
-impl Writer {
-    /// Adds a client that has something to write.
+impl Writers {
+    pub(super) fn new(count: usize) -> Self {
+        Self((0..count.max(1)).map(|_| Arc::default()).collect())
+    }
+
+    /// Adds a client that has something to write to the first list that is not full, or else to the shortest.
     pub(super) fn add(&self, connection: Arc<Connection>) {
+        let with_space = self.0.iter().find(|writer| writer.listed() < FULL_LIST);
+        if let Some(writer) = with_space.or_else(|| self.0.iter().min_by_key(|writer| writer.listed())) {
+            writer.add(connection);
+        }
+    }
+
+    /// Returns the writers' tasks, which run until they are aborted.
+    pub(super) fn tasks(
+        &self,
+        driver: &Arc<Driver>,
+        write_interval: Duration,
+    ) -> Vec<impl Future<Output = ()> + use<>> {
+        let mut tasks = Vec::new();
+        for writer in &self.0 {
+            let task = Task {
+                writer: writer.clone(),
+                driver: driver.clone(),
+                rests: Rests::new(write_interval),
+                batch: Batch::default(),
+                writes: 0,
+            };
+            // The task yields by itself. A socket's `Pending` for lack of budget would mark its client as slow.
+            tasks.push(unconstrained(task.run()));
+        }
+        tasks
+    }
+}
+
+impl Writer {
+    fn listed(&self) -> usize {
+        self.listed.load(Ordering::Relaxed)
+    }
+
+    fn add(&self, connection: Arc<Connection>) {
         let mut list = self.list.lock();
         if list.is_closed {
             return;
         }
         list.ready.push(connection);
-        let is_first = list.ready.len() == 1;
+        let listed = list.ready.len();
+        self.listed.store(listed, Ordering::Relaxed);
         drop(list);
-        if is_first {
+        if listed == 1 {
             self.has_work.notify_one();
         }
     }
 
-    /// Returns the writer's task, which runs until it is aborted.
-    pub(super) fn run(self: Arc<Self>, driver: Arc<Driver>) -> impl Future<Output = ()> {
-        let task =
-            Task { writer: self, driver, resting: BTreeMap::new(), batch: Batch::default(), writes: 0 };
-        // The task yields by itself. A socket's `Pending` for lack of budget would mark its client as slow.
-        unconstrained(task.run())
+    /// Exchanges the list for `empty`.
+    fn take_list(&self, empty: &mut Vec<Arc<Connection>>) {
+        let mut list = self.list.lock();
+        std::mem::swap(empty, &mut list.ready);
+        self.listed.store(0, Ordering::Relaxed);
     }
 }
 
@@ -71,29 +121,43 @@ impl Task {
     async fn run(mut self) {
         let mut turn = BoundedYield::new();
         let mut ready = Vec::new();
+        let mut last_start = Time::ZERO;
         loop {
-            let has_work = self.writer.has_work.notified();
-            match self.resting.first_key_value() {
-                Some((due, _)) => drop(timeout_at(self.driver.started_at() + *due, has_work).await),
-                None => has_work.await,
+            let was_listed_in_last_round = self.writer.listed() > 0;
+            if !was_listed_in_last_round {
+                // The wait is a yield too.
+                self.writes = 0;
             }
-            let now = self.driver.now();
-            while let Some(rested) = self.resting.first_entry().filter(|entry| *entry.key() <= now) {
-                for connection in rested.remove() {
-                    self.write(connection, true, &mut turn).await;
+            self.wait().await;
+            let start = self.driver.now();
+            while let Some(rested) = self.rests.take_rested(start) {
+                for connection in rested {
+                    self.write(connection, Listed::AfterRest, &mut turn).await;
                 }
             }
-            std::mem::swap(&mut ready, &mut self.writer.list.lock().ready);
+            // A client that has got a frame in the very round in which it was written to is busy, however long that was.
+            let listed = Listed::Since(if was_listed_in_last_round { last_start } else { start });
+            self.writer.take_list(&mut ready);
             for connection in ready.drain(..) {
-                self.write(connection, false, &mut turn).await;
+                self.write(connection, listed, &mut turn).await;
             }
+            self.rests.handle_round(start..self.driver.now());
+            last_start = start;
         }
     }
 
-    async fn write(&mut self, connection: Arc<Connection>, has_rested: bool, turn: &mut BoundedYield) {
-        if let Some(until) = connection.write(&mut self.batch, has_rested, self.driver.now()) {
-            let millisecond = Time::from_millis(until.as_micros().div_ceil(1000) as u64);
-            self.resting.entry(millisecond).or_default().push(connection);
+    /// Waits until a client is listed, or has rested.
+    async fn wait(&self) {
+        let has_work = self.writer.has_work.notified();
+        match self.rests.next_end() {
+            Some(end) => drop(timeout_at(self.driver.started_at() + end, has_work).await),
+            None => has_work.await,
+        }
+    }
+
+    async fn write(&mut self, connection: Arc<Connection>, listed: Listed, turn: &mut BoundedYield) {
+        if let Some(until) = connection.write(&mut self.batch, listed, self.driver.now()) {
+            self.rests.add(connection, until);
         }
         self.writes += 1;
         if self.writes == WRITES_PER_TURN {

@@ -54,10 +54,11 @@ pub(crate) enum Capability {
     HistoryRanks = 31,
     ActorLists = 32,
     HistoryPages = 33,
+    LateAcks = 34,
 }
 
 /// Every capability of this release, with its name in summaries and logs.
-const ALL: [(Capability, &str); 31] = [
+const ALL: [(Capability, &str); 32] = [
     (Capability::CacheSkipsUnknown, "cache-skips-unknown"),
     (Capability::FloodsOnRequest, "floods-on-request"),
     (Capability::SelectiveAcks, "selective-acks"),
@@ -89,6 +90,7 @@ const ALL: [(Capability, &str); 31] = [
     (Capability::HistoryRanks, "history-ranks"),
     (Capability::ActorLists, "actor-lists"),
     (Capability::HistoryPages, "history-pages"),
+    (Capability::LateAcks, "late-acks"),
 ];
 
 impl Capability {
@@ -138,6 +140,7 @@ impl Capability {
 /// | `history-ranks` | As a history's primary, the node evicts expired groups first and each group's newest message last at a backup's request. An older primary is asked only for an amount. |
 /// | `actor-lists` | The node lists its moving actors for a node that takes their partition over after a crash. The partition's other keys wait for an older node's actors to stop. |
 /// | `history-pages` | As a history's primary, the node answers a read with no more messages than the reader wants. An older primary sends up to 256. |
+/// | `late-acks` | The node accepts a broadcast frame whose acknowledgement may wait for another frame to its sender. Other nodes acknowledge at once. |
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Capabilities(u64);
 
@@ -200,10 +203,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 222, 255, 255, 3, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 222, 255, 255, 7, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines","history-changes","cache-shrinks","cluster-ages","removals","actor-turns","zones","short-renewals","config-digests","history-ranks","actor-lists","history-pages"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines","history-changes","cache-shrinks","cluster-ages","removals","actor-turns","zones","short-renewals","config-digests","history-ranks","actor-lists","history-pages","late-acks"]"#
         );
     }
 

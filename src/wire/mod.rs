@@ -64,6 +64,8 @@ const FAMILY_CONTROL: u8 = 0;
 const FAMILY_DATA: u8 = 1;
 const FAMILY_CALL: u8 = 2;
 const FAMILY_CACHE: u8 = 3;
+/// The messages of [`FAMILY_DATA`], from a sender that allows a late acknowledgement. Needs the capability `LateAcks`.
+const FAMILY_UNHURRIED_DATA: u8 = 4;
 // The number of message kinds in each family.
 const CONTROL_KINDS: u8 = 17;
 const DATA_KINDS: u8 = 2;
@@ -151,7 +153,16 @@ pub(crate) fn encode_outbound(message: &Outbound) -> Option<Bytes> {
 
 /// Encodes the head of a broadcast frame.
 pub(crate) fn encode_data(message: &DataMessage<impl Borrow<Cast>>) -> Option<Bytes> {
-    encode(FAMILY_DATA, |mut head| {
+    encode_data_as(FAMILY_DATA, message)
+}
+
+/// Encodes the head of a broadcast frame that [allows a late acknowledgement](allows_late_ack).
+pub(crate) fn encode_unhurried_data(message: &DataMessage<impl Borrow<Cast>>) -> Option<Bytes> {
+    encode_data_as(FAMILY_UNHURRIED_DATA, message)
+}
+
+fn encode_data_as(family: u8, message: &DataMessage<impl Borrow<Cast>>) -> Option<Bytes> {
+    encode(family, |mut head| {
         data::write(message, &mut head);
         Some(head)
     })
@@ -217,6 +228,11 @@ pub(crate) fn is_groups(frame: &Frame) -> bool {
     frame.lane == Lane::Bulk && frame.head.get(PREFIX - 1) == Some(&FAMILY_CONTROL)
 }
 
+/// Returns `true` for a broadcast frame whose acknowledgement may wait for another frame to its sender.
+pub(crate) fn allows_late_ack(frame: &Frame) -> bool {
+    frame.head.get(PREFIX - 1) == Some(&FAMILY_UNHURRIED_DATA)
+}
+
 /// Returns `true` for a frame of a cache, on a lane that caches use.
 pub(crate) fn is_cache(frame: &Frame) -> bool {
     frame.lane != Lane::Data && frame.head.get(PREFIX - 1) == Some(&FAMILY_CACHE)
@@ -276,6 +292,7 @@ fn open(frame: &Frame) -> Result<Opened<'_>, WireError> {
         return Err(WireError::NewerMinor(minor));
     }
     let Some(&kind) = message.first() else { return Err(WireError::Truncated) };
+    let family = if family == FAMILY_UNHURRIED_DATA { FAMILY_DATA } else { family };
     let known_kinds = match family {
         FAMILY_CONTROL => CONTROL_KINDS,
         FAMILY_DATA => DATA_KINDS,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use muster_router::transport::memory::{MemoryTransport, Network};
 use muster_router::transport::{Frame, Inbound, Lane, SendError, Transport, TransportError};
-use muster_router::{Muster, NodeId, Peer, Received, Subscription};
+use muster_router::{BroadcastOptions, Muster, NodeId, Peer, Received, Subscription};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -117,4 +117,32 @@ async fn a_frame_that_the_transport_calls_too_large_becomes_a_gap() {
     assert!(matches!(member.try_recv_or_gap(), Some(Received::Gap(_))));
     assert_eq!(member.try_recv().unwrap().payload(), "small");
     assert_eq!(a.summary().counters.frames_too_large, 1);
+}
+
+// Catches: a late acknowledgement for an awaited broadcast, for a frame that a congestion window times, or in a drain.
+#[tokio::test(start_paused = true)]
+async fn only_an_untimed_broadcast_without_hurry_allows_a_late_acknowledgement() {
+    const UNHURRIED_FAMILY: u8 = 4;
+    let marks = Arc::new(Mutex::new(Vec::new()));
+    let seen = marks.clone();
+    let record = move |_, frame: Frame| {
+        seen.lock().push(frame.head[2] == UNHURRIED_FAMILY);
+        Ok(frame)
+    };
+    let ([a, _b], mut member) = pair(record).await;
+    let late = async |payload: String| {
+        a.broadcast_with("g", payload, BroadcastOptions::default().late_receipt()).await.unwrap();
+    };
+    late("the link's first".into()).await;
+    late("late".into()).await;
+    a.broadcast("g", "awaited").await.unwrap();
+    late("x".repeat(64 << 10)).await;
+    assert_eq!(std::mem::take(&mut *marks.lock()), [false, true, false, false]);
+    assert_eq!(drain_texts(&mut member).len(), 4);
+
+    a.drain(WATCHDOG).await.unwrap();
+    for _ in 0..3 {
+        late("draining".into()).await;
+    }
+    assert_eq!(*marks.lock(), [false; 3]);
 }

@@ -192,3 +192,50 @@ async fn a_follower_catches_up_before_its_finished_handler_closes_it() {
         assert_eq!(numbers.len() == 300, code == 1000, "{}", numbers.len());
     }
 }
+
+// Catches: a reply that makes the client count as busy, so that its own message waits for the write interval.
+#[tokio::test(start_paused = true)]
+async fn a_reply_does_not_delay_the_next_message() {
+    let (node, sockets) = lone_node(SocketOptions::default()).await;
+    let history = node.history("rooms").await.unwrap();
+    let (mut peer, client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+    client.follow(&history, "lobby", Start::Now).await.unwrap();
+    assert_eq!(peer.event().await["type"], "following");
+    sleep(secs(1)).await;
+    client.reply("key", Ok(())).await;
+    assert_eq!(peer.event().await["key"], "key");
+
+    let replied = tokio::time::Instant::now();
+    for (message, delay) in [("quiet", 0), ("busy", 10)] {
+        history.publish("lobby", message).await.unwrap();
+        assert_eq!(text(&peer.event().await), message);
+        assert_eq!(replied.elapsed(), millis(delay));
+    }
+}
+
+// Catches: a feed that leaves the rest of a burst, or the messages of a large room, to no thread.
+#[tokio::test(start_paused = true)]
+async fn a_feed_delivers_more_than_a_waking_thread_may() {
+    for (followers, messages) in [(3, 600), (300, 3)] {
+        let (node, sockets) = lone_node(SocketOptions::default()).await;
+        let history = node.history("rooms").await.unwrap();
+        let mut peers = Vec::new();
+        for _ in 0..followers {
+            let (mut peer, client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+            client.follow(&history, "lobby", Start::Now).await.unwrap();
+            assert_eq!(peer.event().await["type"], "following");
+            peers.push(peer);
+        }
+        sleep(secs(1)).await;
+        let publishes = (0..messages).map(|number| history.publish("lobby", numbered(number, 10)));
+        futures_util::future::try_join_all(publishes).await.unwrap();
+        for peer in &mut peers {
+            let mut numbers = Vec::new();
+            for _ in 0..messages {
+                numbers.push(number(&peer.event().await));
+            }
+            numbers.sort_unstable();
+            assert_eq!(numbers, Vec::from_iter(0..messages));
+        }
+    }
+}

@@ -9,6 +9,11 @@
 //! groups are complete, or if a holder is slow: more than a sixteenth of the per-peer limit on unacknowledged
 //! broadcasts, or 1 MiB, is unacknowledged there.
 //!
+//! An *unhurried* broadcast is one whose receipt no caller needs at once. Its frames allow a late acknowledgement, which
+//! the transport may keep until it has another frame for that peer. The origin marks only a lone frame that no
+//! congestion window times, and a router passes the mark on. One unmarked frame makes all acknowledgements of its link
+//! prompt, until the link has answered everything.
+//!
 //! A selective message also carries the queries and replies of the `lookup` module.
 
 use crate::node::message::{Interim, Message, Progress, SelectiveProgress};
@@ -24,6 +29,15 @@ use super::{Places, Relay, Wire, World};
 const MAX_LIST_BYTES: usize = 8 << 10;
 /// The longest encoding of [`Places`].
 const PLACES_BYTES: usize = 40;
+
+/// The acknowledgements and routing results for one peer.
+pub(crate) struct Acks {
+    pub(crate) message: Outbound,
+    /// True if another message may be pending.
+    pub(crate) has_more: bool,
+    /// True if the message may wait for another frame to that peer.
+    pub(crate) may_be_late: bool,
+}
 
 /// Estimates the encoded size of a peer.
 fn peer_bytes(peer: &Peer) -> usize {
@@ -94,15 +108,16 @@ impl Link {
 }
 
 impl Relay {
-    /// Returns the pending acknowledgements and routing results for `to`, and `true` if more may be pending.
-    pub(in crate::node) fn poll_acks(&mut self, to: &Peer) -> Option<(Outbound, bool)> {
+    /// Returns the pending acknowledgements and routing results for `to`.
+    pub(in crate::node) fn poll_acks(&mut self, to: &Peer) -> Option<Acks> {
         let link = self.link_mut(to)?;
         let selective = if link.may_owe_selective() { link.poll_selective() } else { None };
+        let may_be_late = link.allows_late_acks && selective.is_none() && !link.probe_due;
         let message = match selective {
             Some(message) => Outbound::Selective(message),
             None => Outbound::Message(Message::Progress(link.poll_progress()?)),
         };
-        Some((message, link.owes_progress() || link.may_owe_selective()))
+        Some(Acks { message, has_more: link.owes_progress() || link.may_owe_selective(), may_be_late })
     }
 
     /// Handles a peer's cumulative acknowledgement and its routing results.

@@ -12,7 +12,7 @@ impl Relay {
     ///
     /// The relay does not deliver to this node's members; see [`Begun::Sent`].
     pub fn broadcast(&mut self, broadcast: NewCast, world: &impl World, wire: &mut impl Wire) -> Begun {
-        self.try_broadcast(&broadcast, None, None, world, wire).begun
+        self.try_broadcast(&broadcast, None, super::Approach::default(), world, wire).begun
     }
 
     /// Removes a link and its queue. Broadcasts that wait for the peer as router are flooded, and all others

@@ -100,6 +100,10 @@ impl Inbox {
         if self.acknowledged + 1 == self.received { Some(self.received) } else { None }
     }
 
+    pub(super) fn has_acknowledged_all(&self) -> bool {
+        self.acknowledged == self.received
+    }
+
     pub(super) fn has_unreported(&self) -> bool {
         !self.unreported.is_empty()
     }

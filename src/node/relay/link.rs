@@ -52,6 +52,8 @@ pub(super) struct Link {
     pub(super) window: Option<LinkWindow>,
     /// True if an acknowledgement must be sent even if it repeats the last one, to test whether the peer responds.
     pub(super) probe_due: bool,
+    /// True if all frames of the peer that await an acknowledgement or a response allow a late one.
+    pub(super) allows_late_acks: bool,
     /// `None` until the peer's capabilities are known.
     pub(super) features: Option<Features>,
     pub(super) sent: SentFrames,
@@ -86,6 +88,7 @@ impl Link {
             stalled: false,
             window: None,
             probe_due: false,
+            allows_late_acks: false,
             features: None,
             sent: SentFrames::new(),
             at_most_once_batches: Vec::new(),
@@ -144,6 +147,11 @@ impl Link {
     /// True if the peer is known to keep each group's broadcasts in order through faults.
     pub(super) fn keeps_order(&self) -> bool {
         self.features.is_some_and(|features| features.keeps_order)
+    }
+
+    /// True if every frame of the peer has been acknowledged, and answered if it was a route request.
+    pub(super) fn has_answered_all(&self) -> bool {
+        self.inbox.has_acknowledged_all() && self.relayed.len() == 0 && !self.relayed.has_answers()
     }
 
     /// The number of frames beyond the peer's cumulative acknowledgement.

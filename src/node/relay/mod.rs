@@ -124,6 +124,7 @@ use outputs::Outputs;
 use streams::Streams;
 
 pub use super::places::Places;
+pub(crate) use acks::Acks;
 pub use body::Body;
 pub(crate) use dedupe::DeliveredSet;
 #[cfg(feature = "testing")]

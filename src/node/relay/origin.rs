@@ -31,7 +31,7 @@ use super::link::Link;
 use super::open::{OpenBatch, content_bytes};
 use super::streams::Path;
 use super::{
-    Attempt, Audience, Begun, Confirmed, NewCast, Reach, Relay, Sent, Settled, Skipped, Wire, World,
+    Approach, Attempt, Audience, Begun, Confirmed, NewCast, Reach, Relay, Sent, Settled, Skipped, Wire, World,
 };
 
 /// The kind of data frame to send, with its fields other than the broadcast.
@@ -125,7 +125,7 @@ impl Relay {
         &mut self,
         broadcast: &NewCast,
         known: Option<&Destination<'_>>,
-        waited_for: Option<&Peer>,
+        approach: Approach<'_>,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Attempt {
@@ -139,7 +139,7 @@ impl Relay {
         let (begun, blocker) = if remote.is_some_and(|peer| self.link(peer).is_none()) {
             (Begun::NoLink(Box::new(broadcast.clone())), None)
         } else {
-            match self.admit(broadcast, known, waited_for, world, wire) {
+            match self.admit(broadcast, known, approach, world, wire) {
                 Ok(id) => (Begun::Sent { id, deliver_here }, None),
                 Err(blocker) => (Begun::Busy(Box::new(broadcast.clone())), Some(blocker)),
             }
@@ -167,15 +167,15 @@ impl Relay {
         &mut self,
         broadcast: &NewCast,
         known: Option<&Destination<'_>>,
-        waited_for: Option<&Peer>,
+        approach: Approach<'_>,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
         if broadcast.at_most_once {
-            return self.send_at_most_once(broadcast, waited_for, world, wire);
+            return self.send_at_most_once(broadcast, approach.waited_for, world, wire);
         }
         self.group_congestion(&broadcast.group, wire)?;
-        let id = self.admit_acknowledged(broadcast, known, waited_for, world, wire)?;
+        let id = self.admit_acknowledged(broadcast, known, approach, world, wire)?;
         let weight = Load::one(content_bytes(&broadcast.headers, &broadcast.body)).weight();
         self.streams.handle_sent(&broadcast.group, weight, &self.links, || wire.now());
         self.advance_streams(wire);
@@ -187,7 +187,7 @@ impl Relay {
         &mut self,
         broadcast: &NewCast,
         known: Option<&Destination<'_>>,
-        waited_for: Option<&Peer>,
+        approach: Approach<'_>,
         world: &impl World,
         wire: &mut impl Wire,
     ) -> Result<BroadcastId, Blocker> {
@@ -200,7 +200,7 @@ impl Relay {
         if spare && let Some(id) = self.settle_at_once(broadcast, &plan, wire) {
             return Ok(id);
         }
-        self.add_hot_holders(&broadcast.group, waited_for.is_some(), &mut plan);
+        self.add_hot_holders(&broadcast.group, approach.waited_for.is_some(), &mut plan);
         if self.is_lagging(&broadcast.group)
             && let Some((_, kind)) = plan.frames.first_mut()
             && let Some(path) = &mut plan.path
@@ -216,7 +216,7 @@ impl Relay {
         if !spare && let Some(blocker) = self.blocker(&broadcast.group, load, &plan, deferred) {
             return Err(blocker);
         }
-        self.link_congestion(&broadcast.group, load, &plan, waited_for, wire)?;
+        self.link_congestion(&broadcast.group, load, &plan, approach.waited_for, wire)?;
         if !spare && let Some(blocker) = self.require_lookup(&broadcast.group, &plan) {
             return Err(blocker);
         }
@@ -235,7 +235,13 @@ impl Relay {
         {
             return Err(Blocker::Queue(router.clone()));
         }
-        if batching { Ok(self.hold(broadcast, &plan, wire)) } else { self.send_now(broadcast, &plan, wire) }
+        if batching {
+            return Ok(self.hold(broadcast, &plan, wire));
+        }
+        if approach.is_unhurried && self.is_unmeasured(&broadcast.group, load, &plan) {
+            wire.allow_late_acks(&self.next_id());
+        }
+        self.send_now(broadcast, &plan, wire)
     }
 
     /// Accepts a broadcast that has no other recipient and nothing to wait for, and issues its receipt.

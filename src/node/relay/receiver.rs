@@ -21,6 +21,8 @@ use super::{DeliveredSet, FrameId, Places, Received, Relay, Wire, World};
 /// A received data frame. [`Relay::receive`] fills in its session, its number and its duplicates in place.
 pub(crate) struct Arrival {
     pub(crate) frame: Received,
+    /// True if the frame's sender allows a late acknowledgement.
+    pub(crate) is_unhurried: bool,
     request: Option<RouteRequest>,
     /// The holders for `request`, unless the routing table cannot be trusted.
     decision: Option<Decision>,
@@ -38,6 +40,7 @@ impl Arrival {
         let frame = FrameId { peer: from.clone(), session: 0, hop: 0 };
         Self {
             frame: Received { frame, cast: metadata, body, targeted, duplicates: Places::NONE },
+            is_unhurried: false,
             request,
             decision: None,
         }
@@ -63,7 +66,7 @@ impl Relay {
     /// if the frame must be ignored.
     pub(in crate::node) fn receive(
         &mut self,
-        Arrival { frame: received, request, decision }: &mut Arrival,
+        Arrival { frame: received, is_unhurried, request, decision }: &mut Arrival,
         wire: &mut impl Wire,
         now: Time,
     ) -> bool {
@@ -74,10 +77,14 @@ impl Relay {
             self.drops.violations += u64::from(metadata.hop > link.inbox.received());
             return false;
         }
+        link.allows_late_acks = *is_unhurried && (link.allows_late_acks || link.has_answered_all());
         frame.session = link.session;
         frame.hop = link.inbox.push(metadata.lengths.len().max(1));
         let keeps_order = link.keeps_order();
         if let Some(request) = *request {
+            if *is_unhurried {
+                wire.allow_late_acks(&metadata.id);
+            }
             self.route(&frame.peer, metadata, request, decision, body, wire);
         }
         *duplicates = self.find_duplicates(&frame.peer, keeps_order, metadata, now);

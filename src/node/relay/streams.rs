@@ -196,6 +196,12 @@ impl Streams {
         self.get(group).map_or(0, |stream| stream.in_flight)
     }
 
+    /// True if the group has a window, or would get one with a further broadcast of this `weight`.
+    pub(super) fn would_have_window(&self, group: &Group, weight: usize) -> bool {
+        let has_window = self.get(group).is_some_and(|stream| stream.window.is_some());
+        has_window || self.min_window.is_some_and(|min| self.in_flight(group) + weight >= min)
+    }
+
     /// Returns the start of the oldest round trip that a group's window is timing.
     pub(super) fn waiting_since(&self) -> Option<Time> {
         self.groups.0.values().filter_map(|stream| stream.window.as_ref()?.waiting_since()).min()

@@ -57,6 +57,10 @@ pub trait Wire {
         self.try_send(to, message, body.bytes())
     }
 
+    /// Says that the frames of broadcast `id` which follow in this input may be acknowledged late. A driver can mark
+    /// them, so that their acknowledgements share a write with other frames.
+    fn allow_late_acks(&mut self, _id: &BroadcastId) {}
+
     /// Returns `false` while the implementation has no use for [`Wire::broadcast_accepted`]. The relay then skips that
     /// call.
     fn records_broadcasts(&self) -> bool {
@@ -203,6 +207,8 @@ pub(crate) struct Approach<'a> {
     pub(crate) look_ahead: bool,
     /// The peer whose link's window has refused the previous attempt.
     pub(crate) waited_for: Option<&'a Peer>,
+    /// True if no caller needs the receipt at once; see the `acks` module.
+    pub(crate) is_unhurried: bool,
 }
 
 /// A [`Begun`] with the details that a driver needs to schedule its next step.

@@ -40,6 +40,16 @@ pub(crate) fn check_frames(section: &str, lane: Lane, samples: &[Incoming]) {
     check(section, samples, |head| encode(head).unwrap().into(), decode);
 }
 
+/// Checks a frame that allows a late acknowledgement.
+fn check_unhurried(message: DataMessage) {
+    let decode = |head: &[u8]| {
+        let frame = Frame::new(Lane::Data, head.to_vec(), Bytes::new());
+        assert!(wire::allows_late_ack(&frame));
+        wire::decode_data(&frame).unwrap()
+    };
+    check("unhurried-data", &[message], |it| wire::encode_unhurried_data(it).unwrap().into(), decode);
+}
+
 /// Checks the bodies of requests or replies, each of which is one of `heads` followed by a payload.
 pub(crate) fn check_heads<H>(section: &str, heads: &[H])
 where
@@ -201,6 +211,7 @@ fn an_annotated_batch() {
     let second = (Some(MemberId::new(peer("a"), 9)), vec![("k".into(), "v".into())]);
     assert_eq!(entries.collect::<Vec<_>>(), [None, Some(second)]);
     let message = DataMessage::Deliver { cast, targeted: true };
+    check_unhurried(message.clone());
     check_frames("annotated-batch", Lane::Data, &[Incoming::Data(message)]);
 }
 

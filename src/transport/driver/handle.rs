@@ -46,6 +46,9 @@ pub(crate) struct RawHandle {
 pub(crate) trait DirectWriter: Send + Sync {
     /// Calls [`LinkDriver::output`] and writes without blocking. Returns `false` if the writer task must run.
     fn try_write(&self) -> bool;
+
+    /// Leaves the output to the connection's next write, or to a timer. Returns `false` if it must be written now.
+    fn try_defer(&self) -> bool;
 }
 
 /// The writer's next step after [`LinkDriver::output`].
@@ -85,6 +88,11 @@ impl RawHandle {
         if !is_written {
             self.wake.notify_one();
         }
+    }
+
+    /// See [`DirectWriter::try_defer`].
+    pub(in crate::transport) fn try_defer(&self) -> bool {
+        self.direct.get().and_then(Weak::upgrade).is_some_and(|writer| writer.try_defer())
     }
 
     /// Starts a graceful close: the tasks end when they are done, or after [`LINGER`].

@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const PACKET: usize = 1 << 10;
 /// The mean from which the node is busy: 2.5 packets per read.
 const BUSY_MEAN: usize = 5 * PACKET / 2;
+/// The mean from which the node is busy even if each frame comes with a late acknowledgement: 6 packets per read.
+const SATURATED_MEAN: usize = 6 * PACKET;
 /// Each read moves the mean by one part in this many.
 const SMOOTHING: usize = 16;
 /// The most packets that one read counts for, so that a single burst does not make the node busy.
@@ -33,6 +35,11 @@ impl NodeLoad {
     /// Returns `true` if other tasks are likely to add to a connection's output soon.
     pub(super) fn is_busy(&self) -> bool {
         self.mean.load(Ordering::Relaxed) >= BUSY_MEAN
+    }
+
+    /// Like [`NodeLoad::is_busy`], if the reads also bring late acknowledgements.
+    pub(super) fn is_saturated(&self) -> bool {
+        self.mean.load(Ordering::Relaxed) >= SATURATED_MEAN
     }
 }
 

@@ -198,6 +198,7 @@
 pub(crate) mod auth;
 mod builder;
 mod connection;
+mod deferral;
 mod dial;
 mod discovery;
 mod failing_names;

@@ -4,6 +4,8 @@
 //! a request or a response itself, because waking another thread takes longer than the write. A stream of frames
 //! goes through the task, which gathers them into few writes. So does the output of a [busy node](super::load).
 //!
+//! An acknowledgement that may be late causes no write. It is [deferred](super::deferral) until the next one.
+//!
 //! The output consists of the link layer's packets and of discovery messages (peer lists and gossip). The driver
 //! holds the link layer's lock. It withholds output while it has effects to carry out, such as delivering received
 //! frames, and signals that with `WriterStep::Later`.
@@ -16,9 +18,11 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncWrite, AsyncWriteExt};
-use tokio::time::Instant;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
 
 use super::connection::Connection;
+use super::deferral::{Deferral, Verdict};
 use super::load::NodeLoad;
 use super::mesh::Mesh;
 use super::record::Batch;
@@ -44,6 +48,8 @@ struct Writer {
     connection: Arc<Connection>,
     /// The socket, while the task sleeps.
     lent: Mutex<Option<Socket>>,
+    /// Starts the timer of the sleeping task.
+    has_deferred: Notify,
 }
 
 struct Socket {
@@ -54,11 +60,12 @@ struct Socket {
     closed: bool,
     last_write: Instant,
     last_bytes: usize,
+    deferral: Deferral,
 }
 
 /// The writer task.
 pub(super) async fn run(mesh: Arc<Mesh>, connection: Arc<Connection>, io: WriteHalf, _alive: TaskGuard) {
-    let writer = Arc::new(Writer { mesh, connection, lent: Mutex::default() });
+    let writer = Arc::new(Writer { mesh, connection, lent: Mutex::default(), has_deferred: Notify::new() });
     // Only a TCP socket is lent to other threads. One that the application supplies is polled only by this task,
     // because it may need the runtime or call back into this library.
     if writer.mesh.settings.custom().is_none() {
@@ -106,7 +113,11 @@ impl Writer {
                 WriterStep::Closed => return socket.io.shutdown().await,
                 WriterStep::Idle | WriterStep::Later => {
                     *self.lent.lock() = Some(socket);
-                    handle.wake.notified().await;
+                    tokio::select! {
+                        biased;
+                        () = handle.wake.notified() => {}
+                        () = self.deferral_ended() => {}
+                    }
                     let Some(returned) = self.lent.lock().take() else { return Ok(()) };
                     socket = returned;
                     if self.mesh.load.is_busy() || socket.last_write.elapsed() < BUSY_THRESHOLD {
@@ -118,10 +129,24 @@ impl Writer {
         }
     }
 
+    /// Completes when unhurried output has waited for long enough.
+    async fn deferral_ended(&self) {
+        loop {
+            let now = Instant::now();
+            let next_check = self.lent.lock().as_mut().and_then(|socket| socket.deferral.next_check(now));
+            match next_check {
+                Some(time) if time <= now => return,
+                Some(time) => sleep_until(time).await,
+                None => self.has_deferred.notified().await,
+            }
+        }
+    }
+
     /// Moves a bounded amount of output into the batch, most urgent first. Frames are copied without the driver's lock.
     fn fill(&self, socket: &mut Socket) -> WriterStep {
         let driver = &self.mesh.driver;
         let handle = &self.connection.handle;
+        socket.deferral.handle_write();
         let take_shared =
             |links: &Links| links.take_session_output(handle.raw, OUTPUT_LIMIT, &mut socket.output);
         let step = if socket.closed {
@@ -191,6 +216,17 @@ impl DirectWriter for Writer {
             }
         }
     }
+
+    fn try_defer(&self) -> bool {
+        let Some(mut lent) = self.lent.try_lock() else { return false };
+        let Some(socket) = lent.as_mut() else { return false };
+        let verdict = socket.deferral.handle_output(socket.last_write, Instant::now());
+        drop(lent);
+        if verdict == Verdict::WaitAndStartTimer {
+            self.has_deferred.notify_one();
+        }
+        verdict != Verdict::WriteNow
+    }
 }
 
 impl Socket {
@@ -202,12 +238,17 @@ impl Socket {
             closed: false,
             last_write: Instant::now(),
             last_bytes: 0,
+            deferral: Deferral::default(),
         }
     }
 
     /// Returns `true` if waiting for more output is unlikely to save a write. `read` is the bytes received since the
     /// last write.
     fn should_write_now(&self, read: usize, load: &NodeLoad) -> bool {
+        // Late acknowledgements make the reads and writes longer, although no frames have gathered.
+        if self.deferral.is_active() && !load.is_saturated() {
+            return true;
+        }
         let is_under_load = load.is_busy() || read.max(self.last_bytes) > LONE_FRAME_BYTES;
         if is_under_load {
             return self.last_write.elapsed() >= OVERDUE;

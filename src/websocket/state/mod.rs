@@ -35,7 +35,7 @@ pub(super) use self::encoded::{Encoded, Encoding, Memory, prefix};
 use self::input::Input;
 pub(super) use self::limits::Limits;
 use self::output::Output;
-pub(super) use self::output::{Turn, Written};
+pub(super) use self::output::{Listed, Turn, Written};
 use self::queue::{Key, Missed};
 use self::rooms::Rooms;
 pub(super) use self::rooms::{Mode, RoomId};
@@ -53,6 +53,9 @@ const STOP_GRACE: Duration = Duration::from_secs(2);
 const LINGER: Duration = Duration::from_secs(5);
 /// The time that an aborted client has to take its close frame.
 const ABORT_LINGER: Duration = Duration::from_secs(1);
+
+/// After a pause of this length, a late receipt does not slow a client's broadcasts down.
+const BROADCAST_PAUSE: Duration = Duration::from_millis(25);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
@@ -94,6 +97,8 @@ pub(super) struct ClientState<G> {
     /// True after `close_members`.
     is_expelled: bool,
     has_waiters: bool,
+    /// The time from which the client's next broadcast follows a pause.
+    pause_ends_at: Time,
     /// Random. It seeds the hash of keys, and chooses the delay of possible gaps.
     seed: u64,
     wakes: Wakes,
@@ -115,6 +120,7 @@ impl<G: Default> ClientState<G> {
             end: None,
             is_expelled: false,
             has_waiters: false,
+            pause_ends_at: now,
             seed,
             wakes: Wakes::default(),
         }
@@ -268,8 +274,8 @@ impl<G: Default> ClientState<G> {
     }
 
     /// Fills `batch` if the result is [`Turn::Write`]. The caller must then call [`ClientState::end_write`].
-    pub(super) fn begin_write(&mut self, batch: &mut Batch, has_rested: bool, now: Time) -> Turn {
-        let turn = self.output.begin_write(batch, has_rested, now);
+    pub(super) fn begin_write(&mut self, batch: &mut Batch, listed: Listed) -> Turn {
+        let turn = self.output.begin_write(batch, listed);
         // nginx drops both of its sockets when ours is shut down. That resets a client that is still sending, which
         // then loses the close frame.
         batch.is_last &= self.has_peer_closed;
@@ -571,6 +577,11 @@ impl<G: Default> ClientState<G> {
             return Err(ClientError::Closed);
         }
         Ok(self.output.queue.balances().of(account) < limits.for_waiter(account, self.output.is_slow()))
+    }
+
+    /// Records a broadcast in the client's name. Returns `true` if its receipt may be late.
+    pub(super) fn handle_broadcast(&mut self, now: Time) -> bool {
+        std::mem::replace(&mut self.pause_ends_at, now + BROADCAST_PAUSE) <= now
     }
 
     /// Queues a frame of the handler. It is written at once, because the client may be waiting for it.

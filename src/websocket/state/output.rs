@@ -15,6 +15,7 @@
 use std::time::Duration;
 
 use super::Encoded;
+use super::accounts::Account;
 use super::batch::{Batch, Head, MAX_WRITE_BYTES};
 use super::queue::Queue;
 use crate::node::Time;
@@ -35,6 +36,15 @@ enum Schedule {
         is_woken: bool,
     },
     Blocked,
+}
+
+/// How a client has come to the writer's turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Listed {
+    /// It has had a frame to write since about this time.
+    Since(Time),
+    /// It has waited as [`Turn::Rest`] has asked.
+    AfterRest,
 }
 
 /// The writer's next step for a client.
@@ -79,6 +89,8 @@ pub(super) struct Output {
     schedule: Schedule,
     /// True if a frame must not wait for the end of the write interval.
     is_urgent: bool,
+    /// True if the write in progress has no frame but the handler's. Such a write delays no later one.
+    is_only_replying: bool,
     is_slow: bool,
     next_write_at: Time,
     /// Set while the socket is full: the time of its last progress.
@@ -144,19 +156,21 @@ impl Output {
         }
     }
 
-    /// Takes the writer's turn. `has_rested` is true for the turn that follows a [`Turn::Rest`].
-    pub(super) fn begin_write(&mut self, batch: &mut Batch, has_rested: bool, now: Time) -> Turn {
-        // An urgent frame can end a rest early. The turn at the end of that rest is then stale.
-        let expected = if has_rested { Schedule::Resting } else { Schedule::Ready };
-        if self.schedule != expected {
-            return Turn::Skip;
-        }
-        if !has_rested && now < self.next_write_at && !self.is_due_at_once() {
-            self.schedule = Schedule::Resting;
-            return Turn::Rest(self.next_write_at);
+    /// Takes the writer's turn.
+    pub(super) fn begin_write(&mut self, batch: &mut Batch, listed: Listed) -> Turn {
+        match (listed, self.schedule) {
+            (Listed::Since(time), Schedule::Ready) if time < self.next_write_at && !self.is_due_at_once() => {
+                self.schedule = Schedule::Resting;
+                return Turn::Rest(self.next_write_at);
+            }
+            (Listed::Since(_), Schedule::Ready) | (Listed::AfterRest, Schedule::Resting) => {}
+            // An urgent frame can end a rest early. The turn at the end of that rest is then stale.
+            _ => return Turn::Skip,
         }
         self.schedule = Schedule::Writing { is_woken: false };
         self.is_urgent = false;
+        let balances = self.queue.balances();
+        self.is_only_replying = balances.total() == balances.of(Account::Sends);
         // A full socket nearly always stops in the middle of a frame, so a control frame might never get its turn.
         let is_control_frame_next = self.head.is_some() && (self.pong.is_some() || self.needs_ping());
         if let Some(head) = self.head.take().or_else(|| self.take_control_frame()) {
@@ -182,7 +196,9 @@ impl Output {
         self.queue.unpin(written_through);
         self.head = head;
         self.bytes_since_ping = self.bytes_since_ping.saturating_add(written.bytes);
-        self.next_write_at = now + rest;
+        if !self.is_only_replying && !rest.is_zero() {
+            self.next_write_at = now + rest;
+        }
         let has_progressed = written.bytes > 0 && self.blocked_since.take().is_some();
         if written.is_blocked {
             self.is_slow = true;

@@ -83,6 +83,28 @@ fn unknown_peer_duplicate_and_out_of_order_frames_are_not_handled() {
     assert_eq!(relay.poll_progress(&peer("b")).map(|p| p.hop), Some(2), "duplicates are acknowledged");
 }
 
+// Catches: the acknowledgement of an awaited broadcast that waits because an unhurried one has followed it.
+#[test]
+fn acknowledgements_may_be_late_only_if_all_their_frames_allow_it() {
+    let mut relay = Relay::new(peer("a"), &Settings::from(&Config::default()));
+    relay.handle_peer_up(&peer("b"), &mut NoLinks);
+    let mut hop = 0;
+    let mut may_be_late = |frames: &[bool]| {
+        for is_unhurried in frames {
+            hop += 1;
+            let mut arrival = Arrival::new(&peer("b"), deliver(hop, hop, "b"), Bytes::new());
+            arrival.is_unhurried = *is_unhurried;
+            assert!(relay.receive(&mut arrival, &mut NoLinks, Time::ZERO));
+            relay.complete(&arrival.frame.frame, Places::ALL);
+        }
+        relay.poll_acks(&peer("b")).unwrap().may_be_late
+    };
+    assert!(may_be_late(&[true, true]));
+    assert!(!may_be_late(&[true, false]));
+    assert!(!may_be_late(&[false, true]));
+    assert!(may_be_late(&[true]));
+}
+
 #[test]
 fn acks_of_unsent_frames_and_unsolicited_responses_are_ignored() {
     let mut relay = Relay::new(peer("a"), &Settings::from(&Config::default()));

@@ -223,9 +223,9 @@ impl Storm {
                 Action::Acknowledge(peer) => {
                     let channel = &mut self.net.channels[n][index(&peer)];
                     let open = channel.connected && !channel.dying;
-                    channel
-                        .control
-                        .extend(std::iter::from_fn(|| Some(relay.poll_acks(&peer)?.0)).filter(|_| open));
+                    channel.control.extend(
+                        std::iter::from_fn(|| Some(relay.poll_acks(&peer)?.message)).filter(|_| open),
+                    );
                 }
                 Action::Receipt(Confirmed { settled, .. }) => {
                     let by = self.tickets.remove(&settled.ticket.0);
@@ -299,7 +299,9 @@ impl Storm {
             .collect();
         let world = self.world(n);
         // The ticket was registered above, because this step may already issue the receipt.
-        match self.step(n, |relay, out| relay.try_broadcast(&cast, None, None, &world, out).begun) {
+        match self
+            .step(n, |relay, out| relay.try_broadcast(&cast, None, Default::default(), &world, out).begun)
+        {
             Some(Begun::Sent { id, deliver_here }) => {
                 assert!(deliver_here);
                 self.begun += 1;

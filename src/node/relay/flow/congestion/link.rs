@@ -74,6 +74,11 @@ impl LinkWindow {
         self.window.is_full(counted, now)
     }
 
+    /// True if the window would not time a frame with this `load`.
+    fn ignores(&self, load: Load) -> bool {
+        !self.window.would_time(self.in_flight + self.held + load.weight())
+    }
+
     /// True if the link's last round trips have all queued.
     fn is_bottleneck(&self) -> bool {
         self.window.rate.is_known() && self.window.rate.standing_queue() >= MAX_QUEUEING / 2
@@ -175,6 +180,12 @@ impl Relay {
         if self.streams.handle_tick(!self.rules.breaks(Mutation::WindowNotReopened), now) {
             self.probe_peers();
         }
+    }
+
+    /// True if no window would take a round trip from this broadcast, so that a late acknowledgement misleads none.
+    pub(in crate::node::relay) fn is_unmeasured(&self, group: &Group, load: Load, plan: &Plan) -> bool {
+        let mut windows = plan.frames.iter().filter_map(|(peer, _)| self.link(peer)?.window.as_ref());
+        windows.all(|window| window.ignores(load)) && !self.streams.would_have_window(group, load.weight())
     }
 
     /// Refuses a broadcast while the window of its group is full.

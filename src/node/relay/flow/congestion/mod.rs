@@ -108,6 +108,12 @@ impl SendWindow {
         })
     }
 
+    /// True if a send that leaves `in_flight` bytes outstanding may be timed: it is the first one, or the window is in
+    /// use.
+    fn would_time(&self, in_flight: usize) -> bool {
+        (self.timed.is_none() && self.fastest.is_none()) || 2 * in_flight >= self.limit
+    }
+
     /// The start of the round trip that is being timed.
     pub(crate) fn waiting_since(&self) -> Option<Time> {
         self.timed.map(|timed| timed.at)
