@@ -82,7 +82,7 @@
 #![cfg_attr(feature = "history", doc = "* [`history`] adds ordered groups that subscribers can resume.")]
 //! * [`Muster::first_hop`], [`Muster::targets`] and [`Muster::local_members`] expose the three routing steps to
 //!   applications that carry payloads themselves. [`Ring`], [`View`] and [`ViewHash`] are their inputs.
-//! * [`guide`] is the manual. Start with [`guide::rooms`].
+//! * [`guide`] is the manual. Start with [`guide::concepts`] and [`guide::rooms`].
 //!
 //! # Cargo features
 //!
