@@ -187,7 +187,7 @@ impl Cluster {
         if !self.slots[place].queues.accepts_own(&request.group) {
             return Ok(Outcome::Refused(Box::new(request), Refusal::FanOut));
         }
-        let approach = Approach { look_ahead: true, waited_for };
+        let approach = Approach { look_ahead: true, waited_for, is_unhurried: false };
         let mut attempt = None;
         let sent = self
             .act(place, |node, wire| attempt = Some(node.begin_broadcast(&request, approach, wire, |_| {})));
