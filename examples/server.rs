@@ -41,6 +41,8 @@ mod connections;
 mod environment;
 #[path = "support/mesh.rs"]
 mod mesh;
+#[path = "support/not_found.rs"]
+mod not_found;
 #[path = "support/signal.rs"]
 mod signal;
 #[path = "support/write_timeout.rs"]
@@ -177,7 +179,7 @@ async fn serve(
     };
     // The probes come after the protection, so that they never wait for it.
     let routes = routes.route_layer(from_fn(connections::protect)).merge(sockets.probes());
-    let routes = routes.with_state(App { sockets: sockets.clone(), history });
+    let routes = routes.fallback(not_found::respond).with_state(App { sockets: sockets.clone(), history });
 
     // Load balancers send new clients until they have noticed the stop, so keep accepting them for a while.
     let terminated = async {

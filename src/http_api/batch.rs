@@ -73,6 +73,11 @@ impl Batch {
         self.len
     }
 
+    /// Returns `true` if a message has several groups.
+    pub(super) fn has_lists(&self) -> bool {
+        self.longest_list > 1
+    }
+
     /// Returns the memory that the batch takes while it is being sent.
     pub(super) fn memory_bytes(&self) -> usize {
         self.packed.len() + self.longest_list.saturating_sub(1) * LISTED_GROUP_BYTES

@@ -1,6 +1,6 @@
 //! The routes that broadcast.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use super::data::Data;
 use super::failure::{Failure, Kind};
 use super::messages::Limits;
 use super::query::Query;
+use crate::muster::ListPublisher;
 use crate::{BroadcastError, BroadcastOptions, Group, Muster, NodeId, Publisher};
 
 const MAX_IDLE_PUBLISHERS: usize = 16;
@@ -58,54 +59,45 @@ impl Broadcasts {
             groups_to_count(query, batch.messages().flat_map(|message| message.groups), &mut share)?;
         let this = self.clone();
         let send = async move {
-            let skipped = this.send_all(&batch).await?;
+            let skipped =
+                if batch.has_lists() { this.flood(&batch).await? } else { this.publish(&batch).await? };
             this.add_members(json!({ "count": batch.len(), "skipped": skipped }), counted).await
         };
         accepted::finish(&self.muster, share, send).await
     }
 
-    /// Returns the skipped nodes.
-    async fn send_all(&self, batch: &Batch) -> Result<BTreeSet<NodeId>, Failure> {
+    /// Sends a batch in which no message has several groups. Returns the skipped nodes.
+    async fn publish(&self, batch: &Batch) -> Result<Vec<NodeId>, Failure> {
         let idle = self.idle_publishers.lock().await.pop();
         let mut publisher = idle.unwrap_or_else(|| self.muster.publisher());
-        let mut skipped = BTreeSet::new();
         for (index, message) in batch.messages().enumerate() {
-            match self.send(message, &mut publisher).await {
-                Ok(nodes) => skipped.extend(nodes),
-                Err(error) => {
-                    let cause = format!("no message after the one at index {index} was sent: {error}");
-                    return Err(Failure::interrupted(cause));
-                }
-            }
+            let Some(group) = message.groups.first() else { continue };
+            let (payload, options) = contents(&message);
+            publisher
+                .publish_with(*group, payload, options)
+                .await
+                .map_err(|error| stopped_at(index, &error))?;
         }
         let flushed = publisher.flush().await.map_err(Failure::interrupted)?;
-        skipped.extend(flushed.skipped);
         let mut idle = self.idle_publishers.lock().await;
         if idle.len() < MAX_IDLE_PUBLISHERS {
             idle.push(publisher);
         }
-        Ok(skipped)
+        Ok(flushed.skipped)
     }
 
-    /// Returns the skipped nodes that the publisher's flush will not report.
-    async fn send(
-        &self,
-        message: Message<'_>,
-        publisher: &mut Publisher,
-    ) -> Result<Vec<NodeId>, BroadcastError> {
-        // Copies, because a slice in a mailbox would keep the whole batch in memory.
-        let payload = Bytes::copy_from_slice(message.payload);
-        let mut options = BroadcastOptions::default();
-        for (name, value) in message.headers {
-            options = options.header(name, Bytes::copy_from_slice(value));
+    /// Sends any other batch. Returns the skipped nodes.
+    async fn flood(&self, batch: &Batch) -> Result<Vec<NodeId>, Failure> {
+        let groups = batch.messages().flat_map(|message| message.groups);
+        let mut publisher = ListPublisher::begin(&self.muster, groups).await?;
+        for (index, message) in batch.messages().enumerate() {
+            let (payload, options) = contents(&message);
+            publisher
+                .publish(message.groups, payload, options)
+                .await
+                .map_err(|error| stopped_at(index, &error))?;
         }
-        if let [group] = message.groups[..] {
-            publisher.publish_with(group, payload, options).await?;
-            return Ok(Vec::new());
-        }
-        // This call follows the publisher's earlier broadcasts. Later ones could overtake it until it has returned.
-        let receipt = self.muster.broadcast_to_groups(message.groups, payload, options).await?;
-        Ok(receipt.skipped)
+        publisher.finish().await.map_err(Failure::interrupted)
     }
 
     /// Adds the field `members` to the answer, if there are groups to count. It runs after the broadcasts, so that a
@@ -122,6 +114,20 @@ impl Broadcasts {
         let group = Data(group.as_bytes().into());
         Ok(json!({ "group": group, "count": members.count, "missing": members.missing }))
     }
+}
+
+/// Returns copies of a message's payload and headers. A slice in a mailbox would keep the whole batch in memory.
+fn contents(message: &Message<'_>) -> (Bytes, BroadcastOptions) {
+    let mut options = BroadcastOptions::default();
+    for (name, value) in &message.headers {
+        options = options.header(*name, Bytes::copy_from_slice(value));
+    }
+    (Bytes::copy_from_slice(message.payload), options)
+}
+
+fn stopped_at(index: usize, error: &BroadcastError) -> Failure {
+    Failure::interrupted(format!("the batch has ended early, because a message has failed ({error})"))
+        .at_index(index)
 }
 
 /// Returns each of `groups` once if the query asks for their members, and adds their memory to `share`.

@@ -4,6 +4,7 @@ use std::fmt::Display;
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
 use serde_json::{Value, json};
 
 #[cfg(feature = "presence")]
@@ -60,13 +61,17 @@ fn shortened(cause: String) -> String {
     }
 }
 
-pub(super) fn json_response(status: StatusCode, body: &Value) -> Response {
+pub(super) fn json_line(value: &Value) -> String {
+    format!("{value}\n")
+}
+
+pub(super) fn json_response(status: StatusCode, body: impl Into<Bytes>) -> Response {
     let headers = [
         (header::CONTENT_TYPE, "application/json"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::CACHE_CONTROL, "no-store"),
     ];
-    (status, headers, format!("{body}\n")).into_response()
+    (status, headers, body.into()).into_response()
 }
 
 impl IntoResponse for Failure {
@@ -89,7 +94,7 @@ impl IntoResponse for Failure {
             Kind::Unavailable => Some([(header::RETRY_AFTER, RETRY_AFTER_SECS)]),
             Kind::Malformed | Kind::NotFound | Kind::Timeout | Kind::TooLarge => None,
         };
-        (advice, json_response(status, &body)).into_response()
+        (advice, json_response(status, json_line(&body))).into_response()
     }
 }
 

@@ -7,13 +7,16 @@ use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
 use serde_json::{Value, json};
 
 use super::bodies::{Budget, Upload, refuse_compression};
 use super::broadcasts::Broadcasts;
-use super::failure::{Failure, Kind, json_response};
+use super::failure::{Failure, Kind, json_line, json_response};
 #[cfg(feature = "history")]
 use super::histories::Histories;
+#[cfg(feature = "history")]
+use super::pages::Pages;
 use super::query::Query;
 use super::{Access, groups};
 use crate::Muster;
@@ -87,6 +90,8 @@ pub(super) struct Routes {
     broadcasts: Broadcasts,
     #[cfg(feature = "history")]
     histories: Histories,
+    #[cfg(feature = "history")]
+    pages: Pages,
 }
 
 impl Routes {
@@ -97,6 +102,8 @@ impl Routes {
             broadcasts: Broadcasts::new(muster.clone()),
             #[cfg(feature = "history")]
             histories: Histories::new(muster.clone()),
+            #[cfg(feature = "history")]
+            pages: Pages::new(),
             muster,
         }
     }
@@ -117,7 +124,7 @@ impl Routes {
         let (head, body) = request.into_parts();
         let mut upload = Upload::new(&head.headers, body);
         match self.answer(&head, &mut upload).await {
-            Ok(answer) => json_response(StatusCode::OK, &answer),
+            Ok(answer) => json_response(StatusCode::OK, answer),
             Err(failure) => {
                 upload.discard().await;
                 failure.into_response()
@@ -125,7 +132,7 @@ impl Routes {
         }
     }
 
-    async fn answer(&self, head: &Parts, upload: &mut Upload) -> Result<Value, Failure> {
+    async fn answer(&self, head: &Parts, upload: &mut Upload) -> Result<Bytes, Failure> {
         if !self.access.admits(&head.headers) {
             let cause = "the header `Authorization: Bearer TOKEN` is missing, or its token is wrong";
             return Err(Failure::new(Kind::Unauthorized, cause));
@@ -148,7 +155,7 @@ impl Routes {
             }
             answer
         };
-        match call {
+        let answer = match call {
             Call::Broadcast => self.broadcasts.broadcast(&query, body, share).await.map(warn_of_key),
             Call::Batch => self.broadcasts.batch(&query, body, share).await.map(warn_of_key),
             #[cfg(feature = "history")]
@@ -156,7 +163,7 @@ impl Routes {
             #[cfg(feature = "history")]
             Call::PublishBatch => self.histories.batch(&query, body, share).await.map(warn_of_key),
             #[cfg(feature = "history")]
-            Call::ReadHistory => self.histories.read(&query).await,
+            Call::ReadHistory => return self.pages.admit(json_line(&self.histories.read(&query).await?)),
             Call::Count => {
                 let members = self.muster.member_count(query.one("group")?).await?;
                 Ok(json!({ "count": members.count, "missing": members.missing }))
@@ -178,7 +185,8 @@ impl Routes {
                 let removal = self.muster.close_members(query.one("members_of")?).await?;
                 Ok(json!(removal))
             }
-        }
+        };
+        Ok(json_line(&answer?).into())
     }
 
     #[cfg(feature = "presence")]

@@ -12,6 +12,8 @@ mod subscription;
 mod join;
 
 mod broadcast;
+#[cfg(feature = "http-api")]
+mod list_publisher;
 mod multi_group;
 mod publisher;
 
@@ -37,6 +39,8 @@ pub use join_guard::Membership;
 #[cfg(any(feature = "history", feature = "websocket"))]
 pub(crate) use join_guard::join;
 pub use lifecycle::ShutdownReport;
+#[cfg(feature = "http-api")]
+pub(crate) use list_publisher::ListPublisher;
 pub use manual_routing::FirstHop;
 pub use publisher::{Flushed, Publisher};
 pub use readiness::NotReady;

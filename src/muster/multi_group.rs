@@ -67,9 +67,7 @@ impl Muster {
         options: BroadcastOptions,
     ) -> impl Future<Output = Result<Receipt, BroadcastError>> + use<'_, I, P> {
         // Not `async`, so that the future is `Send` whatever the iterator.
-        let mut seen = HashSet::new();
-        let groups = groups.into_iter().map(Into::into).filter(|group: &Group| seen.insert(group.clone()));
-        let groups = groups.collect();
+        let groups = distinct(groups);
         let payload = payload.into();
         async move {
             let result = self.broadcast_to_list(groups, payload, options).await;
@@ -94,14 +92,7 @@ impl Muster {
         };
         let mut request = prepare_broadcast(driver, first.clone(), payload, options)?;
         if groups.len() > 1 {
-            for group in &groups {
-                group.check(driver.config.max_group_len)?;
-            }
-            let list = group_list::encode(&groups);
-            let max = (driver.config.max_payload_len - request.body.len()).saturating_add(FREE_LIST_BYTES);
-            if list.len() > max {
-                return Err(BroadcastError::TooManyGroups { given: list.len(), max });
-            }
+            let list = encode_list(driver, &groups, request.body.len())?;
             check_peers(driver).await?;
             if !request.at_most_once {
                 follow_earlier_broadcasts(driver, groups).await?;
@@ -113,9 +104,32 @@ impl Muster {
     }
 }
 
+/// Checks and encodes the list of a broadcast whose payload has `payload_len` bytes, which must be within its limit.
+pub(super) fn encode_list(
+    driver: &Driver,
+    groups: &[Group],
+    payload_len: usize,
+) -> Result<Bytes, BroadcastError> {
+    for group in groups {
+        group.check(driver.config.max_group_len)?;
+    }
+    let list = group_list::encode(groups);
+    let max = (driver.config.max_payload_len - payload_len).saturating_add(FREE_LIST_BYTES);
+    if list.len() > max {
+        return Err(BroadcastError::TooManyGroups { given: list.len(), max });
+    }
+    Ok(list)
+}
+
+/// Returns each of `groups` once, in their order.
+pub(super) fn distinct(groups: impl IntoIterator<Item: Into<Group>>) -> Vec<Group> {
+    let mut seen = HashSet::new();
+    groups.into_iter().map(Into::into).filter(|group: &Group| seen.insert(group.clone())).collect()
+}
+
 /// Fails if a peer cannot read a list. Waits for the capabilities of a peer that has just connected; if they do not
 /// come, the broadcast skips that peer, whose members get a gap.
-async fn check_peers(driver: &Driver) -> Result<(), BroadcastError> {
+pub(super) async fn check_peers(driver: &Driver) -> Result<(), BroadcastError> {
     let deadline = Instant::now() + driver.config.rpc_timeout;
     loop {
         // Created before the checks, so that it sees every later `notify_waiters`.
@@ -134,7 +148,10 @@ async fn check_peers(driver: &Driver) -> Result<(), BroadcastError> {
 
 /// Waits until a flood cannot overtake this node's broadcasts to `groups` so far. Each group with a broadcast in flight
 /// gets a *fence*, an empty broadcast that is acknowledged only after the earlier ones. Most groups need none.
-async fn follow_earlier_broadcasts(driver: &Arc<Driver>, groups: Vec<Group>) -> Result<(), BroadcastError> {
+pub(super) async fn follow_earlier_broadcasts(
+    driver: &Arc<Driver>,
+    groups: Vec<Group>,
+) -> Result<(), BroadcastError> {
     let mut fences = None;
     for group in groups.into_iter().filter(|group| driver.is_sending_to(group)) {
         let fences = fences.get_or_insert_with(|| Pipeline::new(driver));

@@ -32,6 +32,12 @@ run('HTTP API through nginx', async () => {
       }
     }
   }
+  for (const path of ['api', 'api/', 'unknown']) {
+    for (let round = 0; round < ROUNDS; round++) {
+      const answer = await request(`http://${plain.http}/${path}`, { method: 'POST', body: Buffer.alloc(5_000_000) })
+      assert.equal(answer.status, 404, path)
+    }
+  }
   for (const nginx of [plain, upgrading]) assert.doesNotMatch(nginx.log(), /upstream/)
 
   const texts = await joinRoom(upgrading, 'lobby')

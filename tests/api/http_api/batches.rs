@@ -38,11 +38,34 @@ async fn an_accepted_batch_outlasts_its_caller() {
 async fn a_graceful_stop_waits_for_a_batch_whose_caller_has_hung_up() {
     let (_network, [a, b, _c], clients) = three_nodes_with(20 * MILLISECOND..21 * MILLISECOND).await;
     let room = b.subscribe("g").await.unwrap();
-    // Each of these takes a round trip, so the batch takes longer than the rest of the drain.
-    let batch = json!(vec![json!({ "groups": ["g", "h"], "payload": "" }); 200]);
+    // The first windows of the links are small, so the batch takes longer than the rest of the drain.
+    let batch = json!(vec![json!({ "groups": ["g", "h"], "payload": "x".repeat(10_000) }); 200]);
     post_and_hang_up(&clients[0], "POST /batch", batch).await;
     a.graceful_shutdown(Duration::from_secs(20)).await.unwrap();
     assert_eq!(room.len(), 200);
+}
+
+// Catches: a round trip for each message with several groups, and for each change between one group and several.
+#[tokio::test(start_paused = true)]
+async fn a_batch_with_lists_takes_a_few_round_trips_and_keeps_its_order() {
+    let (_network, nodes, clients) = three_nodes_with(10 * MILLISECOND..30 * MILLISECOND).await;
+    let mut members = Vec::new();
+    for node in &nodes {
+        members.push(node.subscribe("g").await.unwrap());
+    }
+    let texts = numbers(1000);
+    let message = |(number, text): (usize, &String)| match number % 3 {
+        0 => json!({ "group": "g", "payload": text }),
+        _ => json!({ "groups": [format!("user:{number}"), "g"], "payload": text }),
+    };
+    let batch: Value = texts.iter().enumerate().skip(1).map(message).collect();
+    nodes[0].try_broadcast("g", texts[0].clone()).unwrap();
+    let began = tokio::time::Instant::now();
+    assert_eq!(clients[0].call("POST /batch", batch.to_string()).await.0, 200);
+    assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
+    for member in &mut members {
+        assert_eq!(drain_texts(member), texts);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -95,3 +95,26 @@ async fn groups_are_listed_by_prefix_in_pages() {
     network.freeze("c");
     assert_eq!(list("prefix=room;").await, json!({ "groups": [], "missing": ["c"] }));
 }
+
+// Catches: large pages that pile up in memory because their callers do not read them.
+#[tokio::test(start_paused = true)]
+async fn unread_pages_hold_back_only_other_large_pages() {
+    let (_network, [a, _b, _c], clients) = three_nodes().await;
+    let history = a.history("x").await.unwrap();
+    for _ in 0..7 {
+        // JSON needs six bytes for each of these.
+        history.publish("large", vec![0; 1_000_000]).await.unwrap();
+    }
+    history.publish("small", "text").await.unwrap();
+    let large = "GET /history?name=x&group=large";
+    let head = format!("{large} HTTP/1.1\r\nHost: test\r\n{}", headers(0));
+    let unread = clients[0].begin(&head, b"").await;
+    advance_time(Duration::from_secs(1)).await;
+
+    assert_eq!(clients[0].call(large, "").await.0, 503);
+    assert_eq!(get(&clients[0], "history?name=x&group=small").await["messages"][0]["payload"], "text");
+    assert_eq!(clients[0].call("POST /broadcast?group=g", "").await.0, 200);
+    drop(unread);
+    advance_time(Duration::from_secs(1)).await;
+    assert_eq!(clients[0].call(large, "").await.0, 200);
+}
