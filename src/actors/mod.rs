@@ -23,8 +23,8 @@
 //! meanwhile. It then takes a free turn, or keeps serving until the next one. With a
 //! [`hook_timeout`](ServiceConfig::hook_timeout), it keeps its turn, and has that time for both the message and the stop.
 //!
-//! A drain doubles the number of turns whenever it would otherwise need more than three quarters of its time. In the
-//! first tenth of that time, it waits for a round of turns to end before each doubling. An actor whose message has delayed
+//! A drain aims to end after three quarters of its time. It measures its rate over each round of turns, or over a tenth of
+//! its time if the round takes longer, and adds turns in proportion if it is too slow. An actor whose message has delayed
 //! its turn by such a tenth needs no other. While actors stop within 10 ms and their turns last under 250 ms, a drain also
 //! grows to 1,024 turns. A node that is cut off stops all actors at once.
 //!
@@ -116,6 +116,7 @@ mod leaving_keys;
 mod limits;
 mod mailbox;
 mod ownership;
+mod pace;
 mod program;
 mod rest;
 mod restarts;

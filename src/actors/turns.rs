@@ -8,7 +8,6 @@
 //! *misses* the turn, and takes a free one when it next asks for an event. If none is free, it keeps serving and awaits
 //! another: the actors that hold the turns may be waiting for its replies.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -17,6 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
 use super::mailbox::{Mailbox, MissedTurn};
+use super::pace::{Pace, tenth_of};
 use super::{Actors, StopReason};
 use crate::owners::host::Host;
 use crate::owners::table::Table;
@@ -29,8 +29,6 @@ const MAX_SPARE_TURNS: usize = 15 * TURNS;
 const QUICK_STOP: Duration = Duration::from_millis(10);
 /// A turn that takes less has spent its time on the links and in the scheduler, and not in a queue of loads.
 const QUICK_TURN: Duration = Duration::from_millis(250);
-/// A number of turns that limits nothing.
-const MAX_TURNS: usize = 1 << 24;
 /// The range of the interval at which a drain checks its progress, which is a 200th of its time.
 const MIN_CHECK: Duration = Duration::from_millis(1);
 const MAX_CHECK: Duration = Duration::from_secs(5);
@@ -180,37 +178,16 @@ impl Turns {
         }
     }
 
-    /// Doubles the number of turns whenever a drain is behind. The effect of a number shows only after a round of that
-    /// many turns, so it waits for that, unless a tenth of its time has passed.
+    /// Adds the turns that a drain needs in order to end in time.
     async fn follow_drain(self: Arc<Self>) {
         let Some(drain) = self.host.drain_time().await else { return };
         let interval = (drain.end.saturating_sub(drain.start) / 200).clamp(MIN_CHECK, MAX_CHECK);
         let states = &self.host.stats.states;
-        let at_first = states.get();
-        let mut turns = TURNS;
-        let mut at_round_start = at_first;
-        while turns < MAX_TURNS {
+        let mut pace = Pace::new(&drain, TURNS, states.get());
+        while !pace.is_unlimited() && self.host.driver.now() < drain.end {
             sleep(interval).await;
-            let now = self.host.driver.now();
-            let left = states.get();
-            let may_add = left + turns <= at_round_start || drain.start + tenth_of(&drain) <= now;
-            if may_add && is_behind(&drain, now, at_first, left) {
-                self.free.add_permits(turns);
-                turns *= 2;
-                at_round_start = left;
-            }
+            let added = pace.poll(self.host.driver.now(), states.get());
+            self.free.add_permits(added);
         }
     }
-}
-
-fn tenth_of(drain: &Range<Duration>) -> Duration {
-    drain.end.saturating_sub(drain.start) / 10
-}
-
-/// Returns `true` if, at the rate so far, the actors that are `left` would not move within three quarters of the drain.
-fn is_behind(drain: &Range<Duration>, now: Duration, at_first: usize, left: usize) -> bool {
-    let allowed = drain.end.saturating_sub(drain.start) / 4 * 3;
-    let elapsed = now.saturating_sub(drain.start);
-    let moved = at_first.saturating_sub(left);
-    moved as f64 * allowed.as_secs_f64() <= at_first as f64 * elapsed.as_secs_f64()
 }

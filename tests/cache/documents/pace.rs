@@ -110,8 +110,9 @@ async fn a_drain_stops_as_many_actors_as_its_time_requires() {
     assert!(reasons.lock().len() > 400);
 }
 
-/// Shuts a node with half of the documents down within 20 s. Returns the longest wait of a call to one meanwhile.
+/// Shuts one of `nodes` nodes down within 20 s. Returns the longest wait of a call to one of its documents meanwhile.
 async fn longest_wait_in_drain(
+    nodes: usize,
     keys: i64,
     connections: usize,
     save_time: Duration,
@@ -120,6 +121,9 @@ async fn longest_wait_in_drain(
     let mut cluster = Cluster { connections, ..Cluster::empty(ServiceConfig::new("documents")) };
     let a = cluster.join("a").await;
     let b = cluster.join("b").await;
+    for name in &["c", "d", "e"][..nodes - 2] {
+        cluster.join(name).await;
+    }
     sleep(2 * SECOND).await;
     call_all(&a, 0..keys, Command::Edit).await;
     cluster.database.lock().save_time = save_time;
@@ -148,17 +152,28 @@ async fn longest_wait_in_drain(
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_drain_with_time_to_spare_adds_no_turns() {
     for (save_time, load_time) in [(200 * MILLI, Duration::ZERO), (Duration::ZERO, 200 * MILLI)] {
-        let longest = longest_wait_in_drain(2000, 20, save_time, load_time).await;
+        let longest = longest_wait_in_drain(2, 2000, 20, save_time, load_time).await;
         println!("{longest:?}");
         assert!(longest < 1600 * MILLI, "{longest:?}");
     }
 }
 
-// Catches: a drain that doubles its turns again before the last doubling can have had an effect.
+// Catches: a drain that goes on adding turns because it began slowly, while the moves between the other nodes took
+// their share of the pool.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_drain_that_shares_the_database_with_other_moves_adds_few_turns() {
+    for nodes in [4, 5] {
+        let longest = longest_wait_in_drain(nodes, 800 * nodes as i64, 20, 200 * MILLI, Duration::ZERO).await;
+        assert!(longest < 4 * SECOND, "{nodes} nodes: {longest:?}");
+    }
+}
+
+// Catches: a drain that adds turns again before the last ones can have had an effect.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_drain_that_needs_more_turns_adds_few() {
-    let longest = longest_wait_in_drain(10_000, 100, 200 * MILLI, Duration::ZERO).await;
+    let longest = longest_wait_in_drain(2, 10_000, 100, 200 * MILLI, Duration::ZERO).await;
     assert!(longest < 1600 * MILLI, "{longest:?}");
 }
 
@@ -181,7 +196,7 @@ async fn a_drain_adds_turns_for_actors_that_stop_at_once() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_drain_adds_turns_before_slow_saves_have_ended() {
-    let longest = longest_wait_in_drain(2000, 2000, 12 * SECOND, Duration::ZERO).await;
+    let longest = longest_wait_in_drain(2, 2000, 2000, 12 * SECOND, Duration::ZERO).await;
     assert!(longest < 13 * SECOND, "{longest:?}");
 }
 
