@@ -116,12 +116,17 @@ impl Shard {
         is_serving && muster.ring().router_for(key) == Some(muster.node())
     }
 
+    /// Returns true if a process that connects has been here before, or has run for longer than this one.
+    fn was_cut_off(&self, peer: &Peer) -> bool {
+        self.met.contains(peer) || peer.incarnation < self.muster.peer().incarnation
+    }
+
     /// Drops the entries that another node may have overwritten since the last call.
     fn follow_ring(&mut self) {
         while let Some(event) = self.events.try_recv() {
             match event {
                 // A process that was cut off has served any key meanwhile.
-                Event::NodeUp(peer) if self.met.contains(&peer) => self.entries.clear(),
+                Event::NodeUp(peer) if self.was_cut_off(&peer) => self.entries.clear(),
                 // A new node takes the same keys from this one on any ring, so a ring of the two finds them.
                 Event::NodeUp(peer) => {
                     let me = self.muster.node();

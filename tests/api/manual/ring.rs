@@ -117,6 +117,20 @@ async fn each_side_of_a_split_reads_its_own_writes_and_the_heal_leaves_no_stale_
     assert_eq!(read_all(a).await, [0, 0, 300]);
 }
 
+// Catches: a node that takes the other side for newcomers, because it has never met them.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_has_joined_during_a_split_keeps_no_stale_value() {
+    let (network, [a, b, c]) = filled_cluster().await;
+    network.refuse_between(&["c"], &["a", "b", "d"]);
+    eventually("the split", || a.members().len() == 2 && c.members().len() == 1).await;
+    let d = check::start(&network, "d").await.unwrap();
+    put_all(&a, &keys(), "old").await;
+    put_all(&c, &keys(), "new").await;
+    network.heal_all();
+    settle(&[a.clone(), b, c, d]).await;
+    assert_eq!(read_all(&a).await, [0, 0, 300]);
+}
+
 // Catches: two nodes that both accept a key, each by its own ring.
 #[tokio::test(start_paused = true)]
 async fn calls_fail_while_a_broken_link_keeps_the_nodes_from_agreeing() {
