@@ -238,6 +238,9 @@ impl Handlers {
     /// there is no such handler, the budget is full, or the node refuses requests.
     fn admit(&self, handler: &str, request: &Request) -> Result<(Charge, Held), Status> {
         let state = self.state.lock();
+        if state.closed && !is_reserved(handler) {
+            return Err(Status::ShuttingDown);
+        }
         let entry = state.entries.get(handler).ok_or(Status::NoSuchHandler)?;
         let accepted = if is_reserved(handler) {
             &state.reserved

@@ -171,6 +171,16 @@ async fn a_graceful_shutdown_finishes_the_accepted_requests_and_refuses_the_rest
     assert!(a.prometheus_text().contains(&counted));
 }
 
+// Catches: `NoSuchHandler` from a node that has dropped its handlers and still has its links.
+#[tokio::test(start_paused = true)]
+async fn a_node_in_a_plain_shutdown_says_that_it_is_shutting_down() {
+    let [a, b] = cluster(&Network::new(), ["a", "b"]).await;
+    let _sleep = serve_sleep(&b, &Arc::default());
+    let request = a.request("b", "sleep", vec![0], MINUTE);
+    let (result, ()) = tokio::join!(biased; request, b.shutdown());
+    assert_eq!(result, Err(RequestError::ShuttingDown { node: node_id("b") }));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_request_that_outlasts_a_graceful_shutdown_is_in_its_result() {
     let [a, b] = cluster(&Network::new(), ["a", "b"]).await;
