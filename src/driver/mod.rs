@@ -146,8 +146,14 @@ struct Unfinished {
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        if let Some(transport) = self.transport.take() {
-            drop(self.runtime.spawn(async move { transport.shutdown().await }));
+        let Some(transport) = self.transport.take() else { return };
+        let mut shutdown = Box::pin(async move { transport.shutdown().await });
+        // The shutdown begins here. A task could run after the next start of this transport, and would stop that one.
+        let _entered = self.runtime.enter();
+        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+        let polled = crate::runtime::panics::catch(|| shutdown.as_mut().poll(&mut context));
+        if polled.is_ok_and(|poll| poll.is_pending()) {
+            drop(self.runtime.spawn(shutdown));
         }
     }
 }

@@ -11,7 +11,8 @@ use super::auth::RefusalCause;
 use super::dial::Dialer;
 use super::discovery::{Action, AddressBook, Outcome};
 use super::mesh::{Input, Mesh};
-use crate::transport::driver::{Io, is_dialled};
+use super::outage::Outage;
+use crate::transport::driver::{Event, Io, is_dialled};
 use crate::transport::link::{RawId, Refusal, Time};
 use crate::types::{NodeId, Peer};
 
@@ -33,6 +34,7 @@ pub(super) struct TcpIo {
     relink_by: Option<Time>,
     /// The connection on which each linked node was last sent the full peer list.
     peer_list_sent: BTreeMap<NodeId, RawId>,
+    outage: Outage,
 }
 
 impl Io for TcpIo {
@@ -74,6 +76,9 @@ impl Io for TcpIo {
             self.handle_input(input, now);
         }
         self.relink_by.take_if(|by| *by <= now);
+        if self.outage.poll_over(now, || self.book.reaches_all()) {
+            self.mesh.driver.push(Event::Offline(None));
+        }
         self.book.handle_timeout(now);
         while let Some(action) = self.book.poll_action() {
             match action {
@@ -118,7 +123,7 @@ impl Io for TcpIo {
     }
 
     fn poll_timeout(&self) -> Option<Time> {
-        self.book.poll_timeout().into_iter().chain(self.relink_by).min()
+        self.book.poll_timeout().into_iter().chain(self.relink_by).chain(self.outage.poll_timeout()).min()
     }
 
     /// Queues discovery's leave messages, before the connections close.
@@ -136,7 +141,15 @@ impl Io for TcpIo {
 impl TcpIo {
     pub(super) fn new(dialer: Dialer, book: AddressBook) -> Self {
         let mesh = dialer.mesh.clone();
-        Self { mesh, dialer, book, inputs: Vec::new(), relink_by: None, peer_list_sent: BTreeMap::new() }
+        Self {
+            mesh,
+            dialer,
+            book,
+            inputs: Vec::new(),
+            relink_by: None,
+            peer_list_sent: BTreeMap::new(),
+            outage: Outage::None,
+        }
     }
 
     fn handle_input(&mut self, input: Input, now: Time) {
@@ -144,6 +157,15 @@ impl TcpIo {
             Input::Closed(node) => self.check(&node),
             Input::Message(node, message) => self.book.handle_message(&node, &message, now),
             Input::Resolved(name, answer) => self.book.handle_resolved(&name, &answer, now),
+            Input::Reported(Some(reason)) => {
+                self.outage = Outage::Reported;
+                self.mesh.driver.push(Event::Offline(Some(reason)));
+            }
+            Input::Reported(None) => {
+                if self.outage.handle_online(now) {
+                    self.book.handle_network_up(now);
+                }
+            }
             Input::Dialled(address, outcome) => {
                 self.book.handle_dialled(address, outcome.clone(), now);
                 // the link may have come up or failed before discovery learned the dial's result

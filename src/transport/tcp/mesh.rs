@@ -36,6 +36,8 @@ pub(super) enum Input {
     Dialled(Address, Outcome),
     /// A name lookup has ended. It has failed if there are no addresses.
     Resolved(String, Vec<SocketAddr>),
+    /// The application has reported why the network is down, or with `None` that it is up.
+    Reported(Option<String>),
 }
 
 /// The state shared by the transport's tasks.
@@ -78,8 +80,8 @@ impl Mesh {
         }
     }
 
-    /// Queues an input for discovery. Only peers' messages need a limit, because each other input ends a dial, a lookup
-    /// or a connection, and those are bounded.
+    /// Queues an input for discovery. Only peers' messages need a limit, because each other input comes from the
+    /// application, or ends a dial, a lookup or a connection, and those are bounded.
     pub(super) fn push(&self, input: Input) {
         {
             let mut inputs = self.inputs.lock();

@@ -211,6 +211,7 @@ mod listener;
 mod load;
 mod mesh;
 mod network;
+mod outage;
 pub(crate) mod preamble;
 mod record;
 mod resolver;
@@ -236,7 +237,7 @@ use crate::types::{NodeId, Peer};
 use builder::{HostPort, Network, Settings};
 use dial::Dialer;
 use discovery::{Address, AddressBook, Endpoint};
-use mesh::Mesh;
+use mesh::{Input, Mesh};
 use network::Listener;
 use preamble::Preamble;
 use stats::Counters;
@@ -318,6 +319,9 @@ impl TcpTransport {
     }
 
     /// Ends a [`report_offline`](Self::report_offline).
+    ///
+    /// The transport dials its lost peers at once. The node stays offline until they are linked, for at most a second,
+    /// so that it does not serve alone meanwhile.
     pub fn report_online(&self) {
         *self.offline.lock() = None;
         self.publish_offline();
@@ -327,9 +331,12 @@ impl TcpTransport {
     /// earlier report cannot overtake a later one.
     fn publish_offline(&self) {
         let offline = self.offline.lock();
-        if let Some(mesh) = self.slot.running() {
+        let Some(mesh) = self.slot.running() else { return };
+        if offline.is_some() {
+            // Inputs are handled too late to keep a starting node from becoming ready.
             mesh.driver.push(Event::Offline(offline.clone()));
         }
+        mesh.push(Input::Reported(offline.clone()));
     }
 
     /// Awaits the application's step of the start, if there is one. Returns all seeds of this start.

@@ -37,6 +37,31 @@ async fn a_node_that_is_reported_offline_does_not_serve() {
     assert!(a.health().serving.ok);
 }
 
+// Catches: a node that is ready alone until the backoff of its dials has passed.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_reported_online_links_before_it_serves() {
+    for peer_returns in [true, false] {
+        let net = Net::default();
+        let (a, transport) = net.start(builder("a")).await;
+        let nodes = [a.clone(), net.join("b", "a").await];
+        settle(&nodes).await;
+        transport.report_offline("the broker is down");
+        let listeners = std::mem::take(&mut *net.listeners.lock());
+        net.break_all();
+        sleep(SLOW).await;
+        assert!(a.connected().is_empty());
+        if peer_returns {
+            *net.listeners.lock() = listeners;
+        }
+        let reported = Instant::now();
+        transport.report_online();
+        a.until_ready(SLOW).await.unwrap();
+        assert_eq!(a.connected().len(), usize::from(peer_returns));
+        assert_eq!(reported.elapsed() < Duration::from_millis(100), peer_returns);
+        assert!(reported.elapsed() < Duration::from_secs(2));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_offline_report_applies_to_every_later_start() {
     let transport = unconnected(builder("a"));
@@ -111,5 +136,16 @@ async fn a_step_that_fails_or_is_cancelled_leaves_the_transport_ready_to_start_a
     };
     let (stopped, ()) = tokio::join!(start(&transport), shutdown);
     assert!(stopped.unwrap_err().to_string().contains("stopped during start-up"));
+    start(&transport).await.unwrap().until_ready(SLOW).await.unwrap();
+}
+
+// Catches: the shutdown after a cancelled start, which runs late and stops the next one.
+#[tokio::test(start_paused = true)]
+async fn a_start_right_after_a_cancelled_one_succeeds() {
+    let transport = unconnected(builder("a").on_start(|| async {
+        sleep(SLOW).await;
+        Ok(Vec::new())
+    }));
+    assert!(timeout(SLOW / 2, start(&transport)).await.is_err());
     start(&transport).await.unwrap().until_ready(SLOW).await.unwrap();
 }

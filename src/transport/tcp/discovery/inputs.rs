@@ -185,6 +185,19 @@ impl AddressBook {
         self.plan();
     }
 
+    /// Handles the end of an outage of the network. The failures so far say nothing about the peers, so every backoff
+    /// begins again.
+    pub(crate) fn handle_network_up(&mut self, now: Time) {
+        self.tick(now);
+        for entry in self.entries.values_mut() {
+            entry.failures = 0;
+            entry.due = self.now;
+            entry.resume_due = self.now;
+        }
+        self.sources.retry_seeds_soon(&mut self.redial, self.now);
+        self.plan();
+    }
+
     /// Handles a discovery message from an authenticated node, whose link may have just gone down.
     pub(crate) fn handle_message(&mut self, from: &NodeId, message: &[u8], now: Time) {
         self.tick(now);

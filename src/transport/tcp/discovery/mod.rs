@@ -307,6 +307,11 @@ impl AddressBook {
         !self.first_round.is_retrying() || self.nodes.is_empty() || self.all_tried()
     }
 
+    /// Returns whether every known address leads to the local node or to a linked one.
+    pub(crate) fn reaches_all(&self) -> bool {
+        self.entries.values().all(|entry| self.leads_to_live_node(entry))
+    }
+
     /// Returns the known addresses other than this node's own, and the names that did not resolve. A starting node lists
     /// them in its warning if no peer answers.
     pub(crate) fn other_addresses(&self) -> Vec<String> {
