@@ -243,6 +243,8 @@ struct Cluster {
     min_nodes: usize,
     /// The size of each new node's pool.
     connections: usize,
+    /// The pool that new nodes use instead of their own.
+    shared_pool: Option<Arc<Semaphore>>,
     nodes: BTreeMap<&'static str, (Muster, Serving)>,
 }
 
@@ -256,7 +258,15 @@ impl Cluster {
         let network = Network::with_seed(1);
         network.rule("*", "*", Fault::Delay(MILLI..2 * MILLI));
         let database = Arc::new(Mutex::new(Database { is_unused: true, ..Database::default() }));
-        Self { network, config, database, min_nodes: 1, connections: 10, nodes: BTreeMap::new() }
+        Self {
+            network,
+            config,
+            database,
+            min_nodes: 1,
+            connections: 10,
+            shared_pool: None,
+            nodes: BTreeMap::new(),
+        }
     }
 
     async fn with(adjust: impl FnOnce(ServiceConfig) -> ServiceConfig, keys: i64) -> Self {
@@ -275,7 +285,8 @@ impl Cluster {
 
     async fn join(&mut self, node: &'static str) -> Muster {
         let muster = self.builder(node).start().await.unwrap();
-        let connections = Arc::new(Semaphore::new(self.connections));
+        let own_pool = || Arc::new(Semaphore::new(self.connections));
+        let connections = self.shared_pool.clone().unwrap_or_else(own_pool);
         let pool = Pool { node, database: self.database.clone(), connections };
         let run = move |context, start| pool.clone().run(context, start);
         let serving = muster.serve_actors(self.config.clone(), run).unwrap();

@@ -110,7 +110,8 @@ async fn a_drain_stops_as_many_actors_as_its_time_requires() {
     assert!(reasons.lock().len() > 400);
 }
 
-/// Shuts one of `nodes` nodes down within 20 s. Returns the longest wait of a call to one of its documents meanwhile.
+/// Shuts one of `nodes` nodes, which share their `connections`, down within 20 s. Returns the longest wait of a call to
+/// one of its documents meanwhile.
 async fn longest_wait_in_drain(
     nodes: usize,
     keys: i64,
@@ -118,7 +119,8 @@ async fn longest_wait_in_drain(
     save_time: Duration,
     load_time: Duration,
 ) -> Duration {
-    let mut cluster = Cluster { connections, ..Cluster::empty(ServiceConfig::new("documents")) };
+    let shared_pool = Some(Arc::new(Semaphore::new(connections)));
+    let mut cluster = Cluster { shared_pool, ..Cluster::empty(ServiceConfig::new("documents")) };
     let a = cluster.join("a").await;
     let b = cluster.join("b").await;
     for name in &["c", "d", "e"][..nodes - 2] {
@@ -165,7 +167,7 @@ async fn a_drain_with_time_to_spare_adds_no_turns() {
 async fn a_drain_that_shares_the_database_with_other_moves_adds_few_turns() {
     for nodes in [4, 5] {
         let longest = longest_wait_in_drain(nodes, 800 * nodes as i64, 20, 200 * MILLI, Duration::ZERO).await;
-        assert!(longest < 4 * SECOND, "{nodes} nodes: {longest:?}");
+        assert!(longest < 3 * SECOND, "{nodes} nodes: {longest:?}");
     }
 }
 
