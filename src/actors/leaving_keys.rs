@@ -11,9 +11,12 @@ use super::directory::{Appendix, Directory, Predecessor};
 use super::mailbox::{Mailbox, Rank};
 use crate::cache::Term;
 use crate::owners::wire::{ActorId, CHUNK_LEN};
+use crate::requests::wire::encode;
 use crate::runtime::sync::Mutex;
 
 const STOP_POLL: Duration = Duration::from_millis(10);
+/// The size at which a page of a list ends. It leaves room in the message for one more key, and for the appendix.
+const PAGE_BYTES: usize = CHUNK_LEN / 2;
 
 struct LeavingKey {
     mailbox: Arc<Mailbox>,
@@ -31,6 +34,10 @@ fn id_of(mailbox: &Mailbox) -> (u64, Term) {
     (mailbox.token, mailbox.key.clone())
 }
 
+fn actor_id(mailbox: &Mailbox) -> ActorId {
+    ActorId { token: mailbox.token, key_hash: mailbox.key.stable_hash() }
+}
+
 impl LeavingKeys {
     /// Returns the mailbox of a leaving actor that still runs.
     pub(super) fn running(&self, token: u64, key: &Term) -> Option<Arc<Mailbox>> {
@@ -39,15 +46,15 @@ impl LeavingKeys {
         Some(running.mailbox.clone())
     }
 
-    /// Returns a directory of the partition's leaving keys, for a claimant that has found none.
+    /// Returns a page of the partition's leaving keys as a directory, for a claimant that has found none, and the first
+    /// actor of the next page. A later release has a higher token, so its actors come after those of earlier pages.
     ///
-    /// Returns `None` if no actor runs, because the claimant then waits for nothing. It does so too for a directory
-    /// that exceeds one message, and for substitutes, which only their states' arrival can rank.
-    pub(super) fn list(&self, partition: u32) -> Option<Bytes> {
-        let mut directory = Directory::default();
+    /// Returns `None` if no actor runs, because the claimant then waits for nothing. It does so too if there are
+    /// substitutes, which only their states' arrival can rank.
+    pub(super) fn list(&self, partition: u32, from: ActorId) -> Option<(Bytes, Option<ActorId>)> {
         let mut appendix = Appendix::default();
-        let keys = self.keys.lock();
-        for LeavingKey { mailbox, is_running } in keys.values() {
+        let mut mailboxes = Vec::new();
+        for LeavingKey { mailbox, is_running } in self.keys.lock().values() {
             if mailbox.partition != partition {
                 continue;
             }
@@ -57,15 +64,25 @@ impl LeavingKeys {
             if *is_running {
                 appendix.serving.insert(mailbox.token);
             }
-            let holder = mailbox.host.driver.node.me().clone();
-            let predecessor = Predecessor { holder, token: mailbox.token, is_partial: true };
-            directory.leaving.push((mailbox.key.clone(), predecessor));
+            mailboxes.push(mailbox.clone());
         }
-        drop(keys);
         if appendix.serving.is_empty() {
             return None;
         }
-        Some(directory.encode(&appendix)).filter(|bytes| bytes.len() <= CHUNK_LEN)
+        mailboxes.retain(|mailbox| actor_id(mailbox) >= from);
+        mailboxes.sort_by_cached_key(|mailbox| actor_id(mailbox));
+        let mut directory = Directory::default();
+        let mut bytes = 0;
+        for mailbox in mailboxes {
+            if bytes >= PAGE_BYTES {
+                return Some((directory.encode(&appendix), Some(actor_id(&mailbox))));
+            }
+            let holder = mailbox.host.driver.node.me().clone();
+            let entry = (mailbox.key.clone(), Predecessor { holder, token: mailbox.token, is_partial: true });
+            bytes += encode(&entry, b"").len();
+            directory.leaving.push(entry);
+        }
+        Some((directory.encode(&appendix), None))
     }
 
     pub(super) fn handle_release(&self, mailbox: &Arc<Mailbox>) {
@@ -87,8 +104,7 @@ impl LeavingKeys {
     pub(super) async fn dismiss(&self, partition: u32, actors: BTreeSet<ActorId>) {
         let mut named = Vec::new();
         for LeavingKey { mailbox, is_running } in self.keys.lock().values() {
-            let id = ActorId { token: mailbox.token, key_hash: mailbox.key.stable_hash() };
-            if *is_running && mailbox.partition == partition && actors.contains(&id) {
+            if *is_running && mailbox.partition == partition && actors.contains(&actor_id(mailbox)) {
                 named.push(mailbox.clone());
             }
         }

@@ -341,8 +341,8 @@ impl Tenant for ActorTenant {
         self.leaving.dismiss(partition, actors.into_iter().collect()).await;
     }
 
-    fn list_leaving(&self, partition: u32) -> Option<Bytes> {
-        self.leaving.list(partition)
+    fn list_leaving(&self, partition: u32, from: ActorId) -> Option<(Bytes, Option<ActorId>)> {
+        self.leaving.list(partition, from)
     }
 
     fn stop_passing(&self, key: &Term) {

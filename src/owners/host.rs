@@ -464,12 +464,13 @@ impl Host {
                 self.wake(partition);
                 answer
             }
-            Control::List { partition, origin } => {
-                if let Some(list) = tenant.upgrade().and_then(|tenant| tenant.list_leaving(partition)) {
+            Control::List { partition, origin, from } => {
+                let page = tenant.upgrade().and_then(|tenant| tenant.list_leaving(partition, from));
+                let Some((page, next)) = page else { return encode(&Answer::Done, b"") };
+                if next.is_none() {
                     self.table.lock().handle_actors_listed(partition, origin);
-                    return encode(&Answer::Done, &list);
                 }
-                Answer::Done
+                return encode(&Answer::Listed { next }, &page);
             }
             Control::Leaving { partition } => {
                 let has_leaving = self.table.lock().has_leaving(partition);

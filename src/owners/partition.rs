@@ -99,29 +99,24 @@ impl<'a> Claim<'a> {
         host.table.lock().acquire(self.partition, &self.members)
     }
 
-    /// Returns each node on which leaving actors still run, with its list of them. Returns `None` if an answer is
+    /// Returns the pages of the lists of leaving actors, each with its node. Returns `None` if an answer is
     /// missing, because that node may count its actors as listed by `origin`.
     async fn gather_lists(&self, origin: u64) -> Option<Vec<(Peer, Bytes)>> {
         let driver = &self.host.driver;
         let mut nodes: Vec<Peer> = self.members.routes.keys().cloned().collect();
         nodes.push(driver.node.me().clone());
         nodes.retain(|peer| supports(driver, &peer.node, Capability::ActorLists));
-        let question = Control::List { partition: self.partition, origin };
         let answers = gather(&driver.runtime, nodes.clone(), |peer| {
-            let host = self.host.clone();
-            let peer = peer.clone();
-            let question = question.clone();
-            async move { host.ask(&peer, &question).await }
+            fetch_list(self.host.clone(), peer.clone(), self.partition, origin)
         });
-        let mut lists = Vec::new();
-        for (holder, answer) in answers.await {
-            let (Answer::Done, list) = answer else { return None };
-            lists.push((holder, list));
-        }
-        if lists.len() < nodes.len() {
+        let answers = answers.await;
+        if answers.len() < nodes.len() {
             return None;
         }
-        lists.retain(|(_, list)| !list.is_empty());
+        let mut lists = Vec::new();
+        for (holder, pages) in answers {
+            lists.extend(pages?.into_iter().map(|page| (holder.clone(), page)));
+        }
         Some(lists)
     }
 
@@ -194,6 +189,22 @@ impl<'a> Claim<'a> {
             if chunk.len() < CHUNK_LEN {
                 return Some(bytes.into());
             }
+        }
+    }
+}
+
+/// Returns the pages of `holder`'s list of leaving actors, or `None` if it has not answered.
+async fn fetch_list(host: Arc<Host>, holder: Peer, partition: u32, origin: u64) -> Option<Vec<Bytes>> {
+    let mut pages = Vec::new();
+    let mut from = ActorId::default();
+    loop {
+        let (answer, page) = host.ask(&holder, &Control::List { partition, origin, from }).await;
+        pages.push(page);
+        match answer {
+            Answer::Done => return Some(Vec::new()),
+            Answer::Listed { next: None } => return Some(pages),
+            Answer::Listed { next: Some(next) } if next > from => from = next,
+            _ => return None,
         }
     }
 }

@@ -89,8 +89,9 @@ pub(crate) trait Tenant: Send + Sync + 'static {
         std::future::ready(())
     }
 
-    /// Answers [`Control::List`](super::wire::Control::List), with a state that [`Tenant::MERGE`] accepts.
-    fn list_leaving(&self, _partition: u32) -> Option<Bytes> {
+    /// Answers [`Control::List`](super::wire::Control::List), with a state that [`Tenant::MERGE`] accepts and the
+    /// first actor of the next page.
+    fn list_leaving(&self, _partition: u32, _from: ActorId) -> Option<(Bytes, Option<ActorId>)> {
         None
     }
 

@@ -181,7 +181,7 @@ pub(crate) struct Receipt {
 }
 
 /// Identifies a leaving actor on its node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ActorId {
     pub(crate) token: u64,
     pub(crate) key_hash: u64,
@@ -228,9 +228,9 @@ pub(crate) enum Control {
     /// Tells the owner that its side, which took over from the branch `before` as a minority, is now the majority.
     /// Needs the capability `ActorTurns`.
     Promote { partition: u32, before: u64 },
-    /// Asks for a directory of the receiver's leaving actors, with which the sender begins a state of this `origin`. It
-    /// follows `Done`, unless there is none. Needs the capability `ActorLists`.
-    List { partition: u32, origin: u64 },
+    /// Asks for a page of the receiver's leaving actors, with which the sender begins a state of this `origin`. The answer
+    /// is `Listed`, or `Done` if there is no list. Needs the capability `ActorLists`.
+    List { partition: u32, origin: u64, from: ActorId },
 }
 
 /// The reply to a [`Control`].
@@ -266,6 +266,10 @@ pub(crate) enum Answer {
     Renewed(Renewal),
     /// The renewal refers to a status that the node lacks. No lease is renewed.
     UnknownStatus,
+    /// A directory follows. `next` is the first actor of the next page, if there is one.
+    Listed {
+        next: Option<ActorId>,
+    },
 }
 
 /// The key of a call, and its place among the calls of its node.

@@ -73,7 +73,7 @@ fn control_messages() {
         Control::Renew(renewal(Contents::Unchanged { version: 2 })),
         Control::ResumeSubstitute { resume, since: 8 },
         Control::Promote { partition: 3, before: 9 },
-        Control::List { partition: 3, origin: 9 },
+        Control::List { partition: 3, origin: 9, from: ActorId { token: 8, key_hash: 5 } },
     ];
     assert_covers::<Control>(&messages, &[]);
     assert_covers::<Kind>(&messages, &[]);
@@ -96,6 +96,7 @@ fn answers() {
         Answer::Started(true),
         Answer::Renewed(renewal(Contents::Compressed { len: 3, base: Some(4) })),
         Answer::UnknownStatus,
+        Answer::Listed { next: Some(ActorId { token: 8, key_hash: 5 }) },
     ];
     assert_covers::<Answer>(&answers, &[]);
     check_heads("owners-answer", &answers);

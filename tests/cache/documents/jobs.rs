@@ -107,6 +107,54 @@ async fn a_job_delays_no_other_key_when_the_next_owner_crashes() {
     }
 }
 
+// Catches: the same, if that list needs several messages, and a page of it that is left out.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_takeover_learns_of_any_number_of_busy_actors() {
+    let cluster = Cluster::new(0).await;
+    let run = |mut context: Context<Document>, start: Start<Document>| async move {
+        let mut document = match start {
+            Start::Moved(document) | Start::Partial(document) => document,
+            _ => Document::default(),
+        };
+        while let Event::Message(command, reply) = context.next().await {
+            if let Command::Work(time) = command {
+                sleep(time).await;
+                document.edits += 1;
+            }
+            reply.send(Ok(document.edits));
+        }
+        Ok(document)
+    };
+    let config = ServiceConfig::new("long").partitions(1);
+    let _guards = NODES.map(|name| cluster.node(name).serve_actors(config.clone(), run).unwrap());
+    sleep(2 * SECOND).await;
+    let actor = |node: &str, key: usize| cluster.node(node).actor::<Document>("long", format!("{key:04000}"));
+    let hosts = |name: &&str| metric(&cluster.node(name), "muster_service_actors") > 0;
+    for key in 0..200 {
+        actor("a", key).send(Command::Work(MINUTE)).await.unwrap();
+    }
+    sleep(SECOND).await;
+    let first = NODES.into_iter().find(hosts).unwrap();
+    let draining = cluster.node(first);
+    let drain = tokio::spawn(async move { draining.drain(5 * MINUTE).await });
+    sleep(3 * SECOND).await;
+    actor(first, 200).call(Command::Read).await.unwrap();
+    let second = NODES.into_iter().filter(|name| *name != first).find(hosts).unwrap();
+    cluster.crash(second).await;
+
+    sleep(10 * SECOND).await;
+    let began = Instant::now();
+    assert_eq!(actor(first, 201).call(Command::Read).await, Ok(0));
+    assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+    let readers = (0..200).map(|key| actor(first, key)).map(|actor| async move {
+        sleep(25 * SECOND).await;
+        actor.call(Command::Read).await
+    });
+    assert_eq!(futures_util::future::join_all(readers).await, vec![Ok(1); 200]);
+    drain.abort();
+}
+
 /// Starts `keys` documents in one partition on one of two nodes. Returns the other node, and the owner with its guard.
 pub(super) async fn with_successor(config: ServiceConfig, keys: i64) -> (Cluster, Muster, (Muster, Serving)) {
     let mut cluster = Cluster::empty(config.partitions(1));
