@@ -492,6 +492,13 @@ fn a_record_from_before_the_split_does_not_replace_the_write_of_an_empty_side() 
     assert_eq!(outcome.err().map(|violation| violation.to_string()), None);
 }
 
+// Catches: an attempt that outlives its call, because its lifetime counts the lag of the link twice.
+#[test]
+fn a_write_that_a_lagging_primary_has_refused_is_repeated_in_time_after_a_split() {
+    let outcome = crate::majorities::run_late_writes(1_799_095_446, Rules::all());
+    assert_eq!(outcome.err().map(|violation| violation.to_string()), None);
+}
+
 // Catches: a restarted node that counts for no side, because its predecessor has left the voters.
 #[test]
 fn three_of_five_continue_if_one_has_restarted_before_the_split_was_noticed() {

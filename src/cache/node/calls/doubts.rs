@@ -191,7 +191,8 @@ impl Pending {
         let usual = if is_small { LIFETIME } else { LONG_LIFETIME };
         // Leave time for the repetition, unless the peer has proved to be slower than that.
         let lifetime = usual.min(self.options.deadline.saturating_sub(now) / 2);
-        let expires = now.saturating_add(lifetime + round_trip + 2 * self.slowest_refusal);
+        let lifetime = lifetime.max(2 * self.slowest_refusal);
+        let expires = now.saturating_add(lifetime + round_trip);
         AttemptExpiry { repeatable_from: expires, expires_us: Some(micros(expires)) }
     }
 
