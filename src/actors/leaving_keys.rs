@@ -38,6 +38,16 @@ fn actor_id(mailbox: &Mailbox) -> ActorId {
     ActorId { token: mailbox.token, key_hash: mailbox.key.stable_hash() }
 }
 
+/// See [`Substitutes::since`](super::substitutes::Substitutes::since).
+fn substitute_since(mailbox: &Mailbox) -> Option<u64> {
+    match mailbox.rank() {
+        Rank::Regular => None,
+        Rank::Substitute { since } => Some(since),
+        // It sends no state, so the time decides nothing.
+        Rank::Replaced => Some(mailbox.token),
+    }
+}
+
 impl LeavingKeys {
     /// Returns the mailbox of a leaving actor that still runs.
     pub(super) fn running(&self, token: u64, key: &Term) -> Option<Arc<Mailbox>> {
@@ -49,17 +59,13 @@ impl LeavingKeys {
     /// Returns a page of the partition's leaving keys as a directory, for a claimant that has found none, and the first
     /// actor of the next page. A later release has a higher token, so its actors come after those of earlier pages.
     ///
-    /// Returns `None` if no actor runs, because the claimant then waits for nothing. It does so too if there are
-    /// substitutes, which only their states' arrival can rank.
+    /// Returns `None` if no actor runs, because the claimant then waits for nothing.
     pub(super) fn list(&self, partition: u32, from: ActorId) -> Option<(Bytes, Option<ActorId>)> {
         let mut appendix = Appendix::default();
         let mut mailboxes = Vec::new();
         for LeavingKey { mailbox, is_running } in self.keys.lock().values() {
             if mailbox.partition != partition {
                 continue;
-            }
-            if mailbox.rank() != Rank::Regular {
-                return None;
             }
             if *is_running {
                 appendix.serving.insert(mailbox.token);
@@ -79,10 +85,25 @@ impl LeavingKeys {
             }
             let holder = mailbox.host.driver.node.me().clone();
             let entry = (mailbox.key.clone(), Predecessor { holder, token: mailbox.token, is_partial: true });
-            bytes += encode(&entry, b"").len();
+            let substitute_since = substitute_since(&mailbox);
+            // The appendix repeats the key of a substitute.
+            let copies = if substitute_since.is_some() { 2 } else { 1 };
+            bytes += copies * encode(&entry, b"").len();
+            appendix.substitutes.set(&mailbox.key, substitute_since);
             directory.leaving.push(entry);
         }
         Some((directory.encode(&appendix), None))
+    }
+
+    /// Tells the partition's leaving keys whether this node owns it again.
+    pub(super) fn set_returned(&self, partition: u32, has_returned: bool) {
+        let keys = self.keys.lock();
+        let leaving = keys.values().map(|leaving| &leaving.mailbox);
+        let mailboxes: Vec<_> = leaving.filter(|mailbox| mailbox.partition == partition).cloned().collect();
+        drop(keys);
+        for mailbox in mailboxes {
+            mailbox.set_returned(has_returned);
+        }
     }
 
     pub(super) fn handle_release(&self, mailbox: &Arc<Mailbox>) {

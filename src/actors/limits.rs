@@ -5,6 +5,7 @@
 //! | has not started | the call of its function |
 //! | has started, and its turn has not come | no limit |
 //! | has not been told to stop, although its turn has come | that turn |
+//! | has missed its turn, and its partition has come back to this node | the partition's next release |
 //! | has been told | that moment, or its turn with a `hook_timeout` |
 
 use std::time::Duration;

@@ -80,6 +80,8 @@ struct Departure {
     /// `None` once the key's task hands the state over.
     leaving: Option<LeavingActor>,
     turn: Turn,
+    /// The time of the partition's latest release, or `None` while this node owns it again.
+    released_at: Option<Duration>,
     /// The time that the actor took to return its state.
     stop_time: Option<Duration>,
     /// When another actor of the key won at the heal of a split.
@@ -296,12 +298,24 @@ impl Mailbox {
         matches!(self.state.lock().turn(), Some(Turn::Missed(_)))
     }
 
-    /// Returns the time of the turn that the actor has begun or missed.
+    /// Returns the time of the turn that the actor has begun or missed. A missed one counts only while the partition is
+    /// away, because the actor delays no move otherwise.
     pub(super) fn turn_since(&self) -> Option<Duration> {
-        match &self.state.lock().departure.as_ref()?.turn {
+        let state = self.state.lock();
+        let departure = state.departure.as_ref()?;
+        match departure.turn {
             Turn::Awaited => None,
-            Turn::Missed(MissedTurn { since, .. }) | Turn::Begun { since, .. } => Some(*since),
+            Turn::Missed(MissedTurn { since, .. }) => Some(since.max(departure.released_at?)),
+            Turn::Begun { since, .. } => Some(since),
         }
+    }
+
+    /// Records that this node owns the partition of a leaving key again, or has released it once more.
+    pub(super) fn set_returned(&self, has_returned: bool) {
+        if let Some(departure) = &mut self.state.lock().departure {
+            departure.released_at = if has_returned { None } else { Some(self.host.driver.now()) };
+        }
+        self.changed.notify_waiters();
     }
 
     pub(super) fn stop_time(&self) -> Option<Duration> {
@@ -347,6 +361,7 @@ impl Mailbox {
         self.state.lock().departure = Some(Box::new(Departure {
             leaving: Some(leaving),
             turn: Turn::Awaited,
+            released_at: Some(self.host.driver.now()),
             stop_time: None,
             dismissed_at: None,
         }));

@@ -20,7 +20,8 @@
 //! [`Context::out_of_time`] completes shortly before an actor is cancelled.
 //!
 //! An actor that is inside a message when its turn comes has five minutes to call `next` again, and holds no turn
-//! meanwhile. It then takes a free turn, or keeps serving until the next one. With a
+//! meanwhile. It then takes a free turn, or keeps serving until the next one. If the move is called off, as when the
+//! next node crashes, it has no limit until another move begins. With a
 //! [`hook_timeout`](ServiceConfig::hook_timeout), it keeps its turn, and has that time for both the message and the stop.
 //!
 //! A drain aims to end after three quarters of its time. It measures its rate over each round of turns, or over a tenth of

@@ -141,9 +141,12 @@ impl Ownership {
         self.awaited.contains_key(key) || (self.is_recovering && !self.mailboxes.contains_key(key))
     }
 
-    /// Returns `true` once all states have arrived, and their actors have started or fail on every node.
-    pub(super) fn runs_all(&self) -> bool {
-        !self.is_recovering && !self.awaits_states() && self.arrivals.get() == 0
+    /// Returns `true` once all states have arrived, and their actors have started or fail on every node. A predecessor
+    /// that still serves on the node `me` runs its key already.
+    pub(super) fn runs_all(&self, me: &Peer) -> bool {
+        let serves_here =
+            |awaited: &Awaited| awaited.source == Source::Serving && awaited.predecessor.holder == *me;
+        !self.is_recovering && self.awaited.values().all(serves_here) && self.arrivals.get() == 0
     }
 
     /// Returns `true` if a key has a task on this node.
@@ -190,7 +193,9 @@ impl Ownership {
         // later drain.
         let is_unused =
             |mailbox: &Arc<Mailbox>| mailbox.unused_since() >= Some(since) && !mailbox.is_key_blamed();
-        if self.is_recovering || self.awaits_states() || self.mailboxes.values().any(is_unused) {
+        // Nor can an actor of an earlier ownership have one of the states in question.
+        let is_moving = self.awaited.values().any(|awaited| awaited.predecessor.token >= since);
+        if self.is_recovering || is_moving || self.mailboxes.values().any(is_unused) {
             return None;
         }
         Some(self.drops.since(since))

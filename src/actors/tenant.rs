@@ -290,6 +290,7 @@ impl Tenant for ActorTenant {
         self.host.handle_inherited(partition, &acquired.state);
         self.begin(slot, Ownership::new(&self.host, &acquired));
         drop(acquired);
+        self.leaving.set_returned(partition, true);
         let serve = async {
             self.host.release_due(partition).await;
             let has_tasks = self.with_owned(partition, |owned| owned.has_tasks()) == Some(true);
@@ -311,6 +312,7 @@ impl Tenant for ActorTenant {
             Release::CutOff => StopReason::MajorityLost,
             Release::Last => StopReason::Shutdown,
         };
+        self.leaving.set_returned(partition, false);
         let stop = |actors| self.stop(actors, reason, precedence);
         // Under the lock, so that no task finds its key neither owned nor leaving.
         let mut owned = slot.lock();
@@ -350,7 +352,7 @@ impl Tenant for ActorTenant {
     }
 
     fn runs(&self, partition: u32) -> bool {
-        self.with_owned(partition, |owned| owned.runs_all()) == Some(true)
+        self.with_owned(partition, |owned| owned.runs_all(self.host.driver.node.me())) == Some(true)
     }
 
     async fn answer_start(self: &Arc<Self>, key: Term, demand: bool) -> Answer {

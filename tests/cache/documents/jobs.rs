@@ -155,6 +155,82 @@ async fn a_takeover_learns_of_any_number_of_busy_actors() {
     drain.abort();
 }
 
+// Catches: the same, if some of the moving actors are substitutes.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_job_delays_no_other_key_when_a_minoritys_next_owner_crashes() {
+    let mut cluster = Cluster::empty(ServiceConfig::new("documents").partitions(12));
+    for name in NODES {
+        cluster.join(name).await;
+    }
+    sleep(2 * SECOND).await;
+    cluster.crash("b").await;
+    cluster.crash("c").await;
+    sleep(40 * SECOND).await;
+    let a = cluster.node("a");
+    call_all(&a, 0..100, Command::Edit).await;
+    send_all(&a, 0..100, Command::Work(4 * MINUTE)).await;
+    sleep(SECOND).await;
+    cluster.join("d").await;
+    cluster.join("e").await;
+    sleep(20 * SECOND).await;
+    cluster.crash("e").await;
+
+    sleep(10 * SECOND).await;
+    let began = Instant::now();
+    call_all(&a, 100..200, Command::Read).await;
+    assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+    sleep(4 * MINUTE).await;
+    assert_eq!(call_all(&a, 0..100, Command::Read).await, [(2, 100)].into());
+}
+
+/// Starts a job on each of 60 documents of one node, and adds a node to which some of them should move.
+async fn with_delayed_moves(job: Duration) -> (Cluster, Vec<i64>) {
+    let mut cluster = Cluster::new(200).await;
+    let busy: Vec<i64> = cluster.keys_on("c").into_iter().take(60).collect();
+    send_all(&cluster.node("a"), busy.clone(), Command::Work(job)).await;
+    sleep(SECOND / 10).await;
+    let newcomer = cluster.join("d").await;
+    sleep(10 * SECOND).await;
+    assert!(!newcomer.health().started.ok, "no job delays a move");
+    (cluster, busy)
+}
+
+// Catches: a job that is cancelled for a move that nobody wants any more, or that fails the checks of its own node or
+// the drain of the newcomer.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_job_has_no_limit_once_its_partition_has_come_back() {
+    for crashes in [true, false] {
+        let (cluster, busy) = with_delayed_moves(7 * MINUTE).await;
+        let _application = BusyApplication::in_virtual_time();
+        if crashes {
+            cluster.crash("d").await;
+        } else {
+            cluster.node("d").graceful_shutdown(20 * SECOND).await.unwrap();
+        }
+        sleep(10 * SECOND).await;
+        assert!(cluster.node("c").health().started.ok);
+        sleep(7 * MINUTE).await;
+        assert_eq!(call_all(&cluster.node("a"), busy, Command::Read).await, [(2, 60)].into());
+    }
+}
+
+// Catches: a later move that has no limit, or one that counts from the first move.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn the_limit_of_a_job_begins_anew_with_the_next_move() {
+    let (mut cluster, _) = with_delayed_moves(60 * MINUTE).await;
+    cluster.crash("d").await;
+    sleep(2 * MINUTE).await;
+    let began = Instant::now();
+    let newcomer = cluster.join("d").await;
+    sleep(5 * MINUTE - 5 * SECOND).await;
+    assert!(!newcomer.health().started.ok);
+    until_started(&newcomer).await;
+    assert!(began.elapsed() < 5 * MINUTE + 10 * SECOND, "{:?}", began.elapsed());
+}
+
 /// Starts `keys` documents in one partition on one of two nodes. Returns the other node, and the owner with its guard.
 pub(super) async fn with_successor(config: ServiceConfig, keys: i64) -> (Cluster, Muster, (Muster, Serving)) {
     let mut cluster = Cluster::empty(config.partitions(1));
