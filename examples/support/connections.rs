@@ -59,7 +59,7 @@ impl Connections {
             let (connection, _) = listener.accept().await;
             let Some(descriptor) = self.take_descriptor().await else { return };
             let slot = Slot { connections: self.clone(), usage: Mutex::default(), _descriptor: descriptor };
-            let stream = Stream { connection, slot: Arc::new(slot) };
+            let stream = Stream { connection, slot: Arc::new(slot), is_write_blocked: false };
             tokio::spawn(serve_connection(stream, routes.clone(), self.running.subscribe()));
         }
     }
@@ -179,6 +179,17 @@ fn refusal() -> Response {
 struct Stream {
     connection: Connection,
     slot: Arc<Slot>,
+    /// A copy of the slot's flag, so that most writes need not lock the slot.
+    is_write_blocked: bool,
+}
+
+impl Stream {
+    fn note_write(&mut self, is_blocked: bool) {
+        if self.is_write_blocked != is_blocked {
+            self.is_write_blocked = is_blocked;
+            self.slot.usage.lock().is_write_blocked = is_blocked;
+        }
+    }
 }
 
 impl AsyncRead for Stream {
@@ -190,7 +201,7 @@ impl AsyncRead for Stream {
 impl AsyncWrite for Stream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<Result<usize>> {
         let written = Pin::new(&mut self.connection).poll_write(cx, buf);
-        self.slot.usage.lock().is_write_blocked = written.is_pending();
+        self.note_write(written.is_pending());
         written
     }
 
@@ -200,7 +211,7 @@ impl AsyncWrite for Stream {
         bufs: &[IoSlice<'_>],
     ) -> Poll<Result<usize>> {
         let written = Pin::new(&mut self.connection).poll_write_vectored(cx, bufs);
-        self.slot.usage.lock().is_write_blocked = written.is_pending();
+        self.note_write(written.is_pending());
         written
     }
 

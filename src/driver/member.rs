@@ -44,6 +44,9 @@ pub(crate) enum Target {
 
 /// A client of the WebSocket layer, as a member of all its groups. No method blocks or panics.
 pub(crate) trait SocketMember: Send + Sync {
+    /// Reads the client's memory to load it into the processor's cache. The result is meaningless.
+    fn prefetch(&self) -> usize;
+
     fn offer(&self, message: &Message) -> Offer;
 
     fn tell(&self, gap: &Gap, group: &Group);
@@ -167,7 +170,8 @@ impl Member {
         let seen = match &self.0.target {
             Some(Target::Mailbox(mailbox)) => mailbox.prefetch(),
             Some(Target::Channel(channel, _)) => channel.capacity(),
-            Some(Target::Socket(_) | Target::User { .. }) | None => 0,
+            Some(Target::Socket(socket)) => socket.prefetch(),
+            Some(Target::User { .. }) | None => 0,
         };
         black_box(seen);
     }

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use super::guards::Guards;
 use super::layer::Layer;
 use super::state::{Account, Batch, ClientState, Close, Encoding, Limits, Listed, Turn};
-use super::stream::{BoxedStream, SharedStream};
+use super::stream::{SharedStream, Stream};
 use super::{ClientError, Event, Incoming};
 use crate::delivery::{Gap, GapCause, Message, Offer};
 use crate::driver::member::SocketMember;
@@ -44,7 +44,7 @@ struct Locked {
 }
 
 impl Connection {
-    pub(super) fn new(layer: Arc<Layer>, stream: BoxedStream) -> Arc<Self> {
+    pub(super) fn new(layer: Arc<Layer>, stream: Stream) -> Arc<Self> {
         let state = State::new(layer.now(), &layer.options, random_seed());
         Arc::new_cyclic(|this| Self {
             id: layer.muster.new_member(),
@@ -207,6 +207,10 @@ impl Wake for Connection {
 }
 
 impl SocketMember for Connection {
+    fn prefetch(&self) -> usize {
+        usize::from(self.locked.prefetch()) + usize::from(self.stream.prefetch())
+    }
+
     fn offer(&self, message: &Message) -> Offer {
         let encoding = self.layer.encoder.message(message);
         let is_queued = self.update(|state, limits| state.offer_broadcast(message, encoding, limits));

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::admission::{Permit, Stage};
 use super::layer::Layer;
 use super::state::Close;
-use super::stream::{BoxedStream, SharedStream};
+use super::stream::{SharedStream, Stream};
 use super::task::{self, Handler};
 use super::{Client, HandlerError, SocketOptions, StopTimeout, Upgrade, probes};
 use crate::config::ConfigError;
@@ -90,7 +90,8 @@ impl Sockets {
         H: FnOnce(Client) -> F + Send + 'static,
         F: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        serve_boxed(self.0.clone(), Box::pin(stream), Box::new(|client| Box::pin(handler(client))))
+        let stream = Stream::Other(Box::pin(stream));
+        serve_boxed(self.0.clone(), stream, Box::new(|client| Box::pin(handler(client))))
     }
 
     /// Returns a router with the [probes](crate::guide::operations#probes) `/live`, `/serving`, `/started` and
@@ -159,7 +160,7 @@ impl Sockets {
     }
 }
 
-async fn serve_boxed(layer: Arc<Layer>, stream: BoxedStream, handler: Handler) {
+async fn serve_boxed(layer: Arc<Layer>, stream: Stream, handler: Handler) {
     match Permit::acquire(&layer) {
         Ok(permit) => task::run(permit, stream, handler).await,
         Err(refusal) => {

@@ -4,6 +4,8 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::state::Written;
@@ -14,14 +16,23 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Send> Duplex for S {}
 
-pub(super) type BoxedStream = Pin<Box<dyn Duplex>>;
+pub(super) enum Stream {
+    /// It is a box already, and another would cost each write a cache miss.
+    Upgraded(TokioIo<Upgraded>),
+    Other(Pin<Box<dyn Duplex>>),
+}
 
 /// The lock is held for one poll, and protects nothing but the stream, as in `tokio::io::split`.
-pub(super) struct SharedStream(Mutex<Option<BoxedStream>>);
+pub(super) struct SharedStream(Mutex<Option<Stream>>);
 
 impl SharedStream {
-    pub(super) fn new(stream: BoxedStream) -> Self {
+    pub(super) fn new(stream: Stream) -> Self {
         Self(Mutex::new(Some(stream)))
+    }
+
+    /// See [`Mutex::prefetch`].
+    pub(super) fn prefetch(&self) -> bool {
+        self.0.prefetch()
     }
 
     pub(super) fn poll_read(
@@ -64,7 +75,10 @@ impl SharedStream {
     /// The stream may be the application's code. Its panic must not end a writer, which has other clients.
     fn with<R>(&self, act: impl FnOnce(Pin<&mut dyn Duplex>) -> io::Result<R>) -> io::Result<R> {
         let mut stream = self.0.lock();
-        let stream = stream.as_mut().ok_or(io::ErrorKind::NotConnected)?;
-        catch(|| act(stream.as_mut())).unwrap_or_else(|panicked| Err(io::Error::other(panicked.0)))
+        let stream: Pin<&mut dyn Duplex> = match stream.as_mut().ok_or(io::ErrorKind::NotConnected)? {
+            Stream::Upgraded(upgraded) => Pin::<&mut TokioIo<Upgraded>>::new(upgraded),
+            Stream::Other(other) => other.as_mut(),
+        };
+        catch(|| act(stream)).unwrap_or_else(|panicked| Err(io::Error::other(panicked.0)))
     }
 }

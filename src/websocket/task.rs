@@ -14,7 +14,7 @@ use tokio::time::{Sleep, sleep_until, timeout};
 use super::admission::Permit;
 use super::connection::{Connection, State};
 use super::state::{Close, Limits};
-use super::stream::BoxedStream;
+use super::stream::Stream;
 use super::{Client, ClientError, HandlerError};
 use crate::runtime::panics::{Panicked, catch_future};
 
@@ -27,7 +27,7 @@ pub(super) type HandlerFuture = Pin<Box<dyn Future<Output = Result<(), HandlerEr
 pub(super) type Handler = Box<dyn FnOnce(Client) -> HandlerFuture + Send>;
 
 /// Serves one client until both its connection and its handler have ended.
-pub(super) async fn run(mut permit: Permit, stream: BoxedStream, handler: Handler) {
+pub(super) async fn run(mut permit: Permit, stream: Stream, handler: Handler) {
     let connection = Connection::new(permit.layer().clone(), stream);
     let mut reader = Some(Reader { connection: connection.clone() });
     permit.register(&connection);

@@ -9,7 +9,7 @@ use hyper_util::rt::TokioIo;
 use tungstenite::handshake::derive_accept_key;
 
 use super::origins::Origins;
-use super::stream::BoxedStream;
+use super::stream::Stream;
 
 /// A page's script cannot set this header on a WebSocket, so it is as trustworthy as `Host`.
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
@@ -46,7 +46,7 @@ impl Upgrade {
     }
 
     /// Returns the response, and a future of the stream that completes once the response has been sent.
-    pub(super) fn complete(self) -> (Response, impl Future<Output = Option<BoxedStream>>) {
+    pub(super) fn complete(self) -> (Response, impl Future<Output = Option<Stream>>) {
         let headers = [
             (header::CONNECTION, "upgrade"),
             (header::UPGRADE, "websocket"),
@@ -58,8 +58,8 @@ impl Upgrade {
         }
         let upgraded = self.upgraded;
         let stream = async move {
-            let stream: BoxedStream = Box::pin(TokioIo::new(upgraded.await.ok()?));
-            Some(stream)
+            let upgraded = upgraded.await.ok()?;
+            Some(Stream::Upgraded(TokioIo::new(upgraded)))
         };
         (response, stream)
     }

@@ -6,6 +6,7 @@
 //!
 //! A quiet client is written to at once, and a busy one [rests](super::rests) between its writes.
 
+use std::hint::black_box;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -18,6 +19,7 @@ use super::connection::Connection;
 use super::rests::Rests;
 use super::state::{Batch, Listed};
 use crate::driver::Driver;
+use crate::driver::member::SocketMember;
 use crate::node::Time;
 use crate::runtime::bounded_yield::BoundedYield;
 use crate::runtime::sync::Mutex;
@@ -26,6 +28,8 @@ use crate::runtime::sync::Mutex;
 const WRITES_PER_TURN: usize = 64;
 /// The length of a list from which clients go to the next writer, about 10 ms of work.
 const FULL_LIST: usize = 1024;
+/// The clients whose memory is loaded together. A write takes a lock, which stops the processor from reading ahead.
+const PREFETCH: usize = 8;
 
 /// The writers of a node. Never empty.
 pub(super) struct Writers(Box<[Arc<Writer>]>);
@@ -130,17 +134,13 @@ impl Task {
             }
             self.wait().await;
             let start = self.driver.now();
-            while let Some(rested) = self.rests.take_rested(start) {
-                for connection in rested {
-                    self.write(connection, Listed::AfterRest, &mut turn).await;
-                }
+            while let Some(mut rested) = self.rests.take_rested(start) {
+                self.write_all(&mut rested, Listed::AfterRest, &mut turn).await;
             }
             // A client that has got a frame in the very round in which it was written to is busy, however long that was.
             let listed = Listed::Since(if was_listed_in_last_round { last_start } else { start });
             self.writer.take_list(&mut ready);
-            for connection in ready.drain(..) {
-                self.write(connection, listed, &mut turn).await;
-            }
+            self.write_all(&mut ready, listed, &mut turn).await;
             self.rests.handle_round(start..self.driver.now());
             last_start = start;
         }
@@ -152,6 +152,24 @@ impl Task {
         match self.rests.next_end() {
             Some(end) => drop(timeout_at(self.driver.started_at() + end, has_work).await),
             None => has_work.await,
+        }
+    }
+
+    /// Writes to all `clients`, and leaves that list empty.
+    async fn write_all(
+        &mut self,
+        clients: &mut Vec<Arc<Connection>>,
+        listed: Listed,
+        turn: &mut BoundedYield,
+    ) {
+        let mut clients = clients.drain(..);
+        while clients.len() > 0 {
+            for connection in clients.as_slice().iter().take(PREFETCH) {
+                black_box(connection.prefetch());
+            }
+            for connection in clients.by_ref().take(PREFETCH) {
+                self.write(connection, listed, turn).await;
+            }
         }
     }
 

@@ -15,6 +15,7 @@ mod accounts;
 mod batch;
 mod close;
 pub(super) mod decoder;
+mod deque;
 mod encoded;
 mod input;
 mod limits;

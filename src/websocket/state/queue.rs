@@ -7,10 +7,11 @@
 //! a newer one, and a gap counts further missed messages. The writer works without the client's lock, so the entries of
 //! the write in progress are *pinned*, and do not change.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use super::Encoded;
 use super::accounts::{Account, Balances};
+use super::deque::Deque;
 use super::rooms::RoomId;
 use crate::types::Group;
 
@@ -65,7 +66,7 @@ struct Entry {
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    entries: VecDeque<Entry>,
+    entries: Deque<Entry>,
     /// The number of the entry that has each slot.
     slots: BTreeMap<(RoomId, Slot), u64>,
     balances: Balances,
@@ -85,7 +86,7 @@ impl Queue {
 
     /// Returns the memory of the queue itself, without the frames.
     pub(super) fn heap_bytes(&self) -> usize {
-        self.entries.capacity() * size_of::<Entry>() + self.slots.len() * size_of::<Entry>()
+        self.entries.heap_bytes() + self.slots.len() * size_of::<Entry>()
     }
 
     /// True if a gap of `room` is waiting, and none of the room's messages is behind it.
@@ -167,7 +168,7 @@ impl Queue {
 
     /// Pins the first entries, for as long as `take` accepts their numbers and contents.
     pub(super) fn pin(&mut self, mut take: impl FnMut(u64, &Content) -> bool) {
-        for entry in &self.entries {
+        for entry in self.entries.iter() {
             if !take(entry.number, &entry.content) {
                 return;
             }
@@ -178,8 +179,7 @@ impl Queue {
     /// Ends a write, which has taken the entries up to the number `written_through`.
     pub(super) fn unpin(&mut self, written_through: u64) {
         self.pinned_through = 0;
-        while self.entries.front().is_some_and(|entry| entry.number <= written_through) {
-            let Some(entry) = self.entries.pop_front() else { break };
+        while let Some(entry) = self.entries.pop_front_if(|entry| entry.number <= written_through) {
             self.balances.subtract(entry.room, entry.account, entry.content.cost());
             if let Some(slot) = entry.slot
                 && self.slots.get(&(entry.room, slot)) == Some(&entry.number)
@@ -187,9 +187,7 @@ impl Queue {
                 self.slots.remove(&(entry.room, slot));
             }
         }
-        if self.entries.capacity() > KEPT_ENTRIES.max(4 * self.entries.len()) {
-            self.entries.shrink_to(2 * self.entries.len());
-        }
+        self.entries.shrink(KEPT_ENTRIES);
     }
 
     /// Frees the memory of an empty queue.
@@ -217,6 +215,6 @@ impl Queue {
 
     fn index_of(&self, room: RoomId, slot: Slot) -> Option<usize> {
         let number = self.slots.get(&(room, slot))?;
-        self.entries.binary_search_by_key(number, |entry| entry.number).ok()
+        self.entries.find(*number, |entry| entry.number)
     }
 }

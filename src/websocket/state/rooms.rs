@@ -6,6 +6,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+
 use crate::types::Group;
 
 /// Identifies one stay in a group. A client that leaves and joins again gets another.
@@ -51,8 +53,8 @@ struct Removal {
 }
 
 pub(super) struct Rooms<G> {
-    /// Sorted by group.
-    rooms: Vec<Room<G>>,
+    /// Sorted by group. Inline, a sole room costs a delivery no cache miss.
+    rooms: SmallVec<[Room<G>; 1]>,
     /// The groups to which the client may not send, oldest first. Leaving a group does not lift that.
     removals: VecDeque<Removal>,
     last_id: u64,
@@ -60,7 +62,7 @@ pub(super) struct Rooms<G> {
 
 impl<G: Default> Rooms<G> {
     pub(super) fn new() -> Self {
-        Self { rooms: Vec::new(), removals: VecDeque::new(), last_id: 0 }
+        Self { rooms: SmallVec::new(), removals: VecDeque::new(), last_id: 0 }
     }
 
     pub(super) fn get(&self, group: &[u8]) -> Option<&Room<G>> {
@@ -112,7 +114,7 @@ impl<G: Default> Rooms<G> {
                 is_entered: false,
                 guards: G::default(),
             };
-            // Most clients have one or two rooms, and a vector would start with four.
+            // Most clients have few rooms, and a vector would double its capacity.
             self.rooms.reserve_exact(1);
             self.rooms.insert(index, room);
         }
