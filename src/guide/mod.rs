@@ -44,6 +44,7 @@ pub mod actors {
     //! [fencing-tokens]: crate::guide::owners#fencing-tokens
     //! [majority]: crate::guide::failures#the-majority
     //! [probes]: crate::guide::operations#probes
+    //! [shutdown-timeout]: crate::guide::operations#choosing-the-shutdowns-timeout
     //! [simulation]: crate::guide::simulation
     //!
     #![doc = include_str!("actors.md")]
@@ -201,6 +202,7 @@ pub mod operations {
     //! [crash]: crate::guide::failures#one-node-crashes
     //! [log-lines]: crate::guide::troubleshooting#log-lines
     //! [majority]: crate::guide::failures#the-majority
+    //! [performance]: crate::guide::performance
     //! [recovery]: crate::guide::failures#recovering-without-a-majority
     //! [shared-options]: crate::guide::upgrade#options-that-must-be-equal-on-all-nodes
     //! [strong]: crate::guide::strong
