@@ -173,12 +173,13 @@ impl Drop for Queued {
 // Calls.
 impl Broadcasts {
     /// Starts or queues a broadcast without waiting. Returns `false` if there is no capacity.
-    pub(super) fn try_broadcast(&self, driver: &Arc<Driver>, broadcast: NewCast) -> bool {
+    pub(super) fn try_broadcast(&self, driver: &Arc<Driver>, broadcast: NewCast, is_unhurried: bool) -> bool {
         let mut wait = Wait::default();
         let accepted = if reentry::is_delivering() || self.has_queued(&broadcast.group) {
             self.enqueue(driver, broadcast, Call { caller: Caller::Detached, wait }, Mode::Detached).is_ok()
         } else {
-            let approach = Approach { is_unhurried: !self.is_watched(), ..Approach::default() };
+            let approach =
+                Approach { is_unhurried: is_unhurried && !self.is_watched(), ..Approach::default() };
             match Self::start(driver, broadcast, LocalMode::Detached, approach) {
                 Err(NotStarted::Refused(broadcast, refusal)) => {
                     wait.record_refusal(&refusal, &driver.stats.waits);

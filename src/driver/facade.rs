@@ -174,10 +174,11 @@ impl Driver {
         self.broadcasts.broadcast(self, broadcast, is_unhurried)
     }
 
-    /// Starts or queues a broadcast without waiting. Returns `false` if there is no capacity.
+    /// Starts or queues a broadcast without waiting. Returns `false` if there is no capacity. If `is_unhurried`, its
+    /// acknowledgements may be a few milliseconds late.
     #[inline]
-    pub(crate) fn try_broadcast(self: &Arc<Self>, broadcast: NewCast) -> bool {
-        self.broadcasts.try_broadcast(self, broadcast)
+    pub(crate) fn try_broadcast(self: &Arc<Self>, broadcast: NewCast, is_unhurried: bool) -> bool {
+        self.broadcasts.try_broadcast(self, broadcast, is_unhurried)
     }
 
     /// Delivers to this node's members only. Returns their number, or 0 if there is no capacity.

@@ -206,7 +206,7 @@ impl Appender {
             if body.len() > driver.config.max_payload_len {
                 body = Notice::Check.encode();
             }
-            if !driver.try_broadcast(broadcast(&notices, &body)) {
+            if !driver.try_broadcast(broadcast(&notices, &body), true) {
                 unsent = Some(body);
             }
         }

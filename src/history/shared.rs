@@ -134,7 +134,7 @@ impl Shared {
         // Without the notice, subscribers would get the moved messages only after the checker's next periodic
         // comparison.
         let notice = || broadcast(&self.notice_group(group), &Notice::Check.encode());
-        if may_have_moved && !self.driver.is_stopped() && !self.driver.try_broadcast(notice()) {
+        if may_have_moved && !self.driver.is_stopped() && !self.driver.try_broadcast(notice(), false) {
             let limit = deadline.saturating_sub(self.driver.now());
             drop(tokio::time::timeout(limit, self.driver.broadcast(notice())).await);
         }

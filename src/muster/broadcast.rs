@@ -77,6 +77,9 @@ impl BroadcastOptions {
     /// The acknowledgements then share their writes with other frames. Members receive the broadcast as soon as without
     /// this option, and the receipt means the same. Do not use it in a loop that awaits each broadcast, because the
     /// delays add up.
+    ///
+    /// To keep their order, this node's next broadcasts to the group wait for this receipt if they take
+    /// [another path](crate::guide::internals#the-send-path), as one to several groups does.
     #[must_use]
     pub fn late_receipt(mut self) -> Self {
         self.late_receipt = true;
@@ -411,8 +414,9 @@ impl Muster {
         options: BroadcastOptions,
     ) -> Result<(), TryBroadcastError> {
         let driver = self.driver();
+        let is_unhurried = options.late_receipt;
         let request = prepare_broadcast(driver, group.into(), payload.into(), options)?;
-        if driver.try_broadcast(request) { Ok(()) } else { Err(TryBroadcastError::Busy) }
+        if driver.try_broadcast(request, is_unhurried) { Ok(()) } else { Err(TryBroadcastError::Busy) }
     }
 
     /// Delivers `payload` to the members of `group` on this node only, and returns how many there are.

@@ -136,9 +136,16 @@ async fn only_an_untimed_broadcast_without_hurry_allows_a_late_acknowledgement()
     late("the link's first".into()).await;
     late("late".into()).await;
     a.broadcast("g", "awaited").await.unwrap();
+    assert_eq!(std::mem::take(&mut *marks.lock()), [false, true, false]);
+
+    // A later broadcast can wait for this one's receipt, so that is prompt too unless the caller says otherwise.
+    for options in [BroadcastOptions::default(), BroadcastOptions::default().late_receipt()] {
+        a.try_broadcast_with("g", "detached", options).unwrap();
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     late("x".repeat(64 << 10)).await;
-    assert_eq!(std::mem::take(&mut *marks.lock()), [false, true, false, false]);
-    assert_eq!(drain_texts(&mut member).len(), 4);
+    assert_eq!(std::mem::take(&mut *marks.lock()), [false, true, false]);
+    assert_eq!(drain_texts(&mut member).len(), 6);
 
     a.drain(WATCHDOG).await.unwrap();
     for _ in 0..3 {
