@@ -146,12 +146,17 @@ pub(crate) fn run_restart(seed: u64, rules: Rules) -> Result<(), Violation> {
 }
 
 /// Splits two nodes while the minority's writes are on a slow link. As soon as one of them has succeeded, the majority
-/// overwrites its key.
+/// overwrites its key. The link lags by up to half a second more than the lifetime of a write's attempt.
 pub(crate) fn run_late_writes(seed: u64, rules: Rules) -> Result<(), Violation> {
+    run_writes_late_by(1500, seed, rules)
+}
+
+/// Does the same on a link that lags by up to `max_delay` milliseconds.
+pub(crate) fn run_writes_late_by(max_delay: usize, seed: u64, rules: Rules) -> Result<(), Violation> {
     let mut random = Random::new(seed);
     let mut cluster = Harness::new(2, CacheConfig::new("late").partitions(4), rules, seed)?;
     apply(&mut cluster, 1, KeyOp::Put(0))?;
-    let delay = random.between(150, 1000);
+    let delay = random.between(150, max_delay);
     cluster.slow(1, 0, delay as u16)?;
     let cut_at = cluster.now() + ms(delay - random.below(150));
     let (mut pending, mut overwritten) = (BTreeMap::new(), Vec::new());

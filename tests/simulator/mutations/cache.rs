@@ -92,10 +92,10 @@ const SPLIT_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::StrideInherited, 14),
     (Mutation::OnlyOwnersRival, 1),
     (Mutation::LossPolicyOutlasts, 13),
-    (Mutation::EmptyStartBehind, 9),
+    (Mutation::EmptyStartBehind, 65),
     (Mutation::CountersStayRestarted, 139),
     (Mutation::RepeatedBeforeExpiry, 10),
-    (Mutation::ExpiredWriteExecuted, 380),
+    (Mutation::ExpiredWriteExecuted, 752),
 ];
 
 #[test]

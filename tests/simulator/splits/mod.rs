@@ -495,7 +495,7 @@ fn a_record_from_before_the_split_does_not_replace_the_write_of_an_empty_side() 
 // Catches: an attempt that outlives its call, because its lifetime counts the lag of the link twice.
 #[test]
 fn a_write_that_a_lagging_primary_has_refused_is_repeated_in_time_after_a_split() {
-    let outcome = crate::majorities::run_late_writes(1_799_095_446, Rules::all());
+    let outcome = crate::majorities::run_writes_late_by(1000, 1_799_095_446, Rules::all());
     assert_eq!(outcome.err().map(|violation| violation.to_string()), None);
 }
 
