@@ -44,8 +44,8 @@ pub(crate) enum Target {
 
 /// A client of the WebSocket layer, as a member of all its groups. No method blocks or panics.
 pub(crate) trait SocketMember: Send + Sync {
-    /// Reads the client's memory to load it into the processor's cache. The result is meaningless.
-    fn prefetch(&self) -> usize;
+    /// Begins to load the client's memory into the processor's cache, without waiting for it.
+    fn prefetch(&self);
 
     fn offer(&self, message: &Message) -> Offer;
 
@@ -170,7 +170,7 @@ impl Member {
         let seen = match &self.0.target {
             Some(Target::Mailbox(mailbox)) => mailbox.prefetch(),
             Some(Target::Channel(channel, _)) => channel.capacity(),
-            Some(Target::Socket(socket)) => socket.prefetch(),
+            Some(Target::Socket(socket)) => return socket.prefetch(),
             Some(Target::User { .. }) | None => 0,
         };
         black_box(seen);

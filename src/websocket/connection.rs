@@ -21,6 +21,8 @@ use crate::node::Time;
 use crate::runtime::sync::Mutex;
 use crate::types::{Group, MemberId};
 
+const CACHE_LINE: usize = 64;
+
 pub(super) type State = ClientState<Guards>;
 
 pub(super) struct Connection {
@@ -207,8 +209,11 @@ impl Wake for Connection {
 }
 
 impl SocketMember for Connection {
-    fn prefetch(&self) -> usize {
-        usize::from(self.locked.prefetch()) + usize::from(self.stream.prefetch())
+    fn prefetch(&self) {
+        let start = std::ptr::from_ref(self).cast::<u8>();
+        for offset in (0..size_of::<Self>() + CACHE_LINE).step_by(CACHE_LINE) {
+            branches::prefetch_read_data::<u8, 0>(start.wrapping_add(offset));
+        }
     }
 
     fn offer(&self, message: &Message) -> Offer {

@@ -30,11 +30,6 @@ impl SharedStream {
         Self(Mutex::new(Some(stream)))
     }
 
-    /// See [`Mutex::prefetch`].
-    pub(super) fn prefetch(&self) -> bool {
-        self.0.prefetch()
-    }
-
     pub(super) fn poll_read(
         &self,
         context: &mut Context<'_>,

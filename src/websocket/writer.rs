@@ -6,7 +6,6 @@
 //!
 //! A quiet client is written to at once, and a busy one [rests](super::rests) between its writes.
 
-use std::hint::black_box;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -28,8 +27,6 @@ use crate::runtime::sync::Mutex;
 const WRITES_PER_TURN: usize = 64;
 /// The length of a list from which clients go to the next writer, about 10 ms of work.
 const FULL_LIST: usize = 1024;
-/// The clients whose memory is loaded together. A write takes a lock, which stops the processor from reading ahead.
-const PREFETCH: usize = 8;
 
 /// The writers of a node. Never empty.
 pub(super) struct Writers(Box<[Arc<Writer>]>);
@@ -163,13 +160,11 @@ impl Task {
         turn: &mut BoundedYield,
     ) {
         let mut clients = clients.drain(..);
-        while clients.len() > 0 {
-            for connection in clients.as_slice().iter().take(PREFETCH) {
-                black_box(connection.prefetch());
+        while let Some(connection) = clients.next() {
+            if let Some(next) = clients.as_slice().first() {
+                next.prefetch();
             }
-            for connection in clients.by_ref().take(PREFETCH) {
-                self.write(connection, listed, turn).await;
-            }
+            self.write(connection, listed, turn).await;
         }
     }
 
