@@ -44,7 +44,7 @@ pub(crate) enum Target {
 
 /// A client of the WebSocket layer, as a member of all its groups. No method blocks or panics.
 pub(crate) trait SocketMember: Send + Sync {
-    /// Begins to load the client's memory into the processor's cache, without waiting for it.
+    /// Begins to load the start of the client's memory into the processor's cache, without waiting for it.
     fn prefetch(&self);
 
     fn offer(&self, message: &Message) -> Offer;

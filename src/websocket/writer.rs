@@ -23,8 +23,10 @@ use crate::node::Time;
 use crate::runtime::bounded_yield::BoundedYield;
 use crate::runtime::sync::Mutex;
 
-/// The writes between two yields, about half a millisecond of work.
-const WRITES_PER_TURN: usize = 64;
+/// The writes between two yields, about a millisecond of work.
+const WRITES_PER_TURN: usize = 128;
+/// The clients that are prefetched together, and share one reading of the clock.
+const RUN: usize = 16;
 /// The length of a list from which clients go to the next writer, about 10 ms of work.
 const FULL_LIST: usize = 1024;
 
@@ -160,22 +162,26 @@ impl Task {
         turn: &mut BoundedYield,
     ) {
         let mut clients = clients.drain(..);
-        while let Some(connection) = clients.next() {
-            if let Some(next) = clients.as_slice().first() {
-                next.prefetch();
+        while clients.len() > 0 {
+            let count = clients.len().min(RUN);
+            for connection in clients.as_slice().iter().take(count) {
+                connection.prefetch();
             }
-            self.write(connection, listed, turn).await;
-        }
-    }
-
-    async fn write(&mut self, connection: Arc<Connection>, listed: Listed, turn: &mut BoundedYield) {
-        if let Some(until) = connection.write(&mut self.batch, listed, self.driver.now()) {
-            self.rests.add(connection, until);
-        }
-        self.writes += 1;
-        if self.writes == WRITES_PER_TURN {
-            self.writes = 0;
-            turn.yield_now().await;
+            let now = self.driver.now();
+            for _ in 0..count {
+                let Some(connection) = clients.next() else { break };
+                if let Some(next) = clients.as_slice().first() {
+                    next.prefetch_all();
+                }
+                if let Some(until) = connection.write(&mut self.batch, listed, now) {
+                    self.rests.add(connection, until);
+                }
+            }
+            self.writes += count;
+            if self.writes >= WRITES_PER_TURN {
+                self.writes = 0;
+                turn.yield_now().await;
+            }
         }
     }
 }
