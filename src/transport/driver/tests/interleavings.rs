@@ -43,6 +43,10 @@ impl Receiver for Host {
 }
 
 impl DirectWriter for Host {
+    fn try_defer(&self) -> bool {
+        false
+    }
+
     fn try_write(&self) -> bool {
         let ((driver, handle), mut output) = (self.link.get().unwrap(), SessionOutput::default());
         let limit = OutputLimit { chunks: 8, bytes: 1024 };
