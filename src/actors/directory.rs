@@ -12,7 +12,7 @@ use super::key_set::KeySet;
 use super::substitutes::Substitutes;
 use crate::cache::Term;
 use crate::owners::Inherited;
-use crate::owners::wire::ActorId;
+use crate::owners::wire::{ActorId, Resume};
 use crate::requests::wire::encode;
 use crate::types::Peer;
 
@@ -92,6 +92,14 @@ pub(crate) struct Predecessor {
     pub(crate) token: u64,
     /// True if another actor of its key may have run meanwhile.
     pub(crate) is_partial: bool,
+}
+
+impl Predecessor {
+    /// Returns `true` if `resume` comes from this actor, and not from another of the same key.
+    pub(super) fn has_sent(&self, resume: &Resume) -> bool {
+        // The two sides of a split can draw the same token.
+        self.token == resume.token && self.holder == resume.from
+    }
 }
 
 /// Counts the states that were lost on their way to a successor. A draining former owner asks for the count, to report

@@ -95,7 +95,8 @@
 // keys of one owned partition, and `directory` lists them for the next owner. `task` runs the actors of one key,
 // `mailbox` orders their calls, and `context` is the actor's end of the mailbox. `handle` is the callers' end.
 // `run` is one actor's progress, and `limits` says when its time is up. `turns` paces a move, `leaving_keys` tracks it,
-// `threads` encodes the states, and `hand_over` sends them. `ends` and `substitutes` rank a key's states after a split.
+// `threads` encodes the states, and `hand_over` sends them. `offers` ranks a key's states after a split,
+// by its `ends` and `substitutes`.
 //
 // Terms, beside those above and in `owners/mod.rs`:
 //
@@ -116,6 +117,7 @@ mod key_set;
 mod leaving_keys;
 mod limits;
 mod mailbox;
+mod offers;
 mod ownership;
 mod pace;
 mod program;

@@ -3,8 +3,7 @@
 //! If the directory lists a key's predecessor, the successor waits for its state.
 //!
 //! A *stray* state is one that the directory does not list: the directory has crashed with its owner, or the state was
-//! on its way on the losing side of a split. It continues as `Partial`, unless its key may have ended, or has an actor
-//! other than a [substitute](super::substitutes).
+//! on its way on the losing side of a split. [`offers`](super::offers) decides whether its key continues with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -14,13 +13,14 @@ use super::directory::{Appendix, Directory, Drops, Predecessor};
 use super::ends::Ends;
 use super::key_set::KeySet;
 use super::mailbox::{Mailbox, Rank};
+use super::offers::{LocalActor, LocalKey, Verdict, judge};
 use super::substitutes::Substitutes;
 use super::{Actors, StopReason};
 use crate::cache::Term;
 use crate::driver::accepted::{Gauge, Held};
 use crate::owners::host::Host;
 use crate::owners::rules::Mutation;
-use crate::owners::wire::{Answer, CHUNK_LEN, Envelope, Kind, Outcome, Resume};
+use crate::owners::wire::{Answer, CHUNK_LEN, Envelope, Outcome, Resume};
 use crate::owners::{Acquired, Inherited};
 use crate::types::Peer;
 
@@ -45,14 +45,6 @@ struct Awaited {
     challengers: Gauge,
     /// Counts the successor as running, so that a shutdown waits for it.
     _counted: Option<Held>,
-}
-
-impl Awaited {
-    /// Returns `true` if `resume` comes from the predecessor, and not from another actor of the same key.
-    fn is_for(&self, resume: &Resume) -> bool {
-        // The two sides of a split can draw the same token.
-        self.predecessor.token == resume.token && self.predecessor.holder == resume.from
-    }
 }
 
 /// One ownership of a partition. Methods are getters and inputs.
@@ -162,7 +154,7 @@ impl Ownership {
 
     /// Returns `true` if this owner waits for the state that `resume` announces.
     pub(super) fn awaits(&self, resume: &Resume) -> bool {
-        self.awaited.get(&resume.key).is_some_and(|awaited| awaited.is_for(resume))
+        self.awaited.get(&resume.key).is_some_and(|awaited| awaited.predecessor.has_sent(resume))
     }
 
     /// Returns `true` while an earlier state is about to replace the one that the key awaits.
@@ -301,7 +293,7 @@ impl Ownership {
         stop: impl FnOnce(Arc<Mailbox>),
     ) -> Option<(Predecessor, Held)> {
         let key = &resume.key;
-        if !self.substitutes.includes(key) || self.awaits(resume) || !self.may_continue_with(resume, None) {
+        if self.judge(resume, None) != Verdict::ReplacesSubstitute {
             return None;
         }
         if !self.awaited.contains_key(key) {
@@ -337,19 +329,15 @@ impl Ownership {
         self.ends.handle_fault();
     }
 
-    /// Returns `true` if `resume` brings a state, and would not revive a key that has ended.
-    fn may_continue_with(&self, resume: &Resume, substitute_since: Option<u64>) -> bool {
-        matches!(resume.kind, Kind::HandedOver | Kind::Partial)
-            && !self.ends.rule_out(&resume.key, substitute_since)
-    }
-
-    /// Returns `true` if `resume` brings a stray state with which its key should continue.
-    fn accepts_stray(&self, resume: &Resume, substitute_since: Option<u64>) -> bool {
-        if let Some(Awaited { predecessor, .. }) = self.awaited.get(&resume.key) {
-            // The holder has run the awaited state again, on the other side of a split.
-            return predecessor.holder == resume.from && predecessor.token < resume.token;
-        }
-        !self.mailboxes.contains_key(&resume.key) && self.may_continue_with(resume, substitute_since)
+    fn judge(&self, resume: &Resume, substitute_since: Option<u64>) -> Verdict {
+        let key = &resume.key;
+        let actor = match self.awaited.get(key) {
+            Some(awaited) => LocalActor::Awaited(&awaited.predecessor),
+            None if self.mailboxes.contains_key(key) => LocalActor::Running,
+            None => LocalActor::None,
+        };
+        let local = LocalKey { actor, is_substitute: self.substitutes.includes(key), ends: &self.ends };
+        judge(&local, resume, substitute_since)
     }
 
     /// Makes the key's calls wait here, because its predecessor no longer takes them.
@@ -388,10 +376,14 @@ impl Ownership {
         substitute_since: Option<u64>,
         chunk: &[u8],
     ) -> ControlFlow<Answer, Inherited> {
-        if self.accepts_stray(resume, substitute_since) {
-            self.await_stray(host, resume, substitute_since);
+        match self.judge(resume, substitute_since) {
+            Verdict::Awaited => {}
+            Verdict::Stray => self.await_stray(host, resume, substitute_since),
+            // Another thread has started the substitute since this offer looked for one. The next offer stops it.
+            Verdict::ReplacesSubstitute => return ControlFlow::Break(Answer::Refused),
+            Verdict::Dropped => return ControlFlow::Break(Answer::Unexpected),
         }
-        let awaited = self.awaited.get_mut(&resume.key).filter(|awaited| awaited.is_for(resume));
+        let awaited = self.awaited.get_mut(&resume.key);
         let Some(awaited) = awaited else { return ControlFlow::Break(Answer::Unexpected) };
         if resume.offset == 0 {
             awaited.bytes.clear();

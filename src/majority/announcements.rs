@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use super::message::Vote;
+use super::term::Term;
 use super::{Audience, Voters};
 use crate::types::Peer;
 
 /// The state whose changes all peers are told of.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Summary {
-    pub(super) term: u64,
+    pub(super) term: Term,
     pub(super) vote: Vote,
     /// True while the scope is a replaced minority.
     pub(super) is_replaced: bool,
@@ -32,7 +33,7 @@ impl Announcements {
     pub(super) fn new() -> Self {
         Self {
             told: Summary {
-                term: 0,
+                term: Term::ALONE,
                 vote: Vote::OnlyListed,
                 is_replaced: false,
                 absent: BTreeSet::new(),

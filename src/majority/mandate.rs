@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use super::term::Term;
 use super::{Shortfall, Voters};
 use crate::types::Peer;
 
@@ -43,7 +44,7 @@ impl FormerVoters {
         has_ended: impl Fn(&Peer) -> bool,
     ) -> Option<Shortfall> {
         // A node that has joined later knows none of them, and waits for a peer's ballot.
-        if self.0.term() == 0 {
+        if self.0.term() == Term::ALONE {
             return Some(Shortfall::UNKNOWN_VOTERS);
         }
         if self.0.all().into_iter().all(|voter| view.contains(voter) || has_ended(voter)) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::Voters;
+use super::term::Term;
 use crate::ring::key_hash;
 use crate::types::{NodeId, Peer};
 use crate::wire::capabilities::{Capabilities, Capability};
@@ -46,13 +47,13 @@ pub(super) enum Vote {
 /// A proposal to make the members the voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct Proposal {
-    pub(super) term: u64,
+    pub(super) term: Term,
     /// The hash of the members.
     pub(super) members: u64,
 }
 
 impl Proposal {
-    pub(super) fn new(members: &BTreeSet<Peer>, term: u64) -> Self {
+    pub(super) fn new(members: &BTreeSet<Peer>, term: Term) -> Self {
         Self { term, members: key_hash(&postcard::to_allocvec(members).unwrap_or_default()) }
     }
 }

@@ -25,15 +25,17 @@
 //! 3. **A missing voter is dropped** when its grace period ends, or as soon as a node joins or drains. The member with
 //!    the lowest name proposes that, and all vote for it in a [`Ballot`]. If that member has been cut off unnoticed,
 //!    the others have promised nothing, and can be the majority with a voter that returns.
-//! 4. **Each drop begins a later term**, and a node adopts the voters of the latest term that it hears of.
+//! 4. **Each drop begins a later [`Term`]**, and a node adopts the voters of the latest term that it hears of.
 //! 5. **A node that has ended has no vote.** A restart proves that only on the majority side, or once all missing
 //!    voters have restarted: the restarted node has forgotten its promises, and may have formed a majority with
 //!    another.
 //! 6. **A minority that has been replaced continues**, if that is allowed; see [`Replacement`] and [`Mandate`].
-//! 7. **The majority of an older cluster needs none of a younger one** that has formed apart. A cluster dates from the
-//!    start of its oldest voter. Rule 4 comes first if both have dropped voters, and the younger has the later term.
+//! 7. **The majority of an older cluster needs none of a younger one** that has formed apart; see [`cluster_age`]. A
+//!    cluster dates from the start of its oldest voter. Rule 4 comes first if both have dropped voters, and the younger
+//!    has the later term.
 //!
-//! Rule 6, `accept_loss` and the restart of all missing voters assume that no majority runs elsewhere. Apart from them,
+//! Rule 6, `accept_loss` and the restart of all missing voters assume that no majority runs elsewhere. Under rule 7,
+//! the younger cluster's nodes remain a majority of their own until they hear of the older one. Apart from these cases,
 //! two sides that have each received their own members' messages are never both the majority.
 //!
 //! # Older releases
@@ -61,11 +63,13 @@
 
 mod absences;
 mod announcements;
+mod cluster_age;
 mod mandate;
 mod message;
 mod older;
 mod replacement;
 mod statements;
+mod term;
 #[cfg(test)]
 mod tests;
 mod voters;
@@ -86,7 +90,7 @@ use message::{Proposal, Vote};
 use older::OlderVoters;
 use replacement::{PRESUMED_DEAD_AFTER, Replacement};
 use statements::Statements;
-use voters::FIRST_TERM;
+pub(crate) use term::Term;
 pub(crate) use voters::{Shortfall, Voters};
 
 /// The number of most recently ended nodes that every `Departures` message names.
@@ -138,7 +142,7 @@ struct Members {
 impl Members {
     fn of(seen: &Observation) -> Self {
         let peers = seen.members.keys().cloned().collect();
-        Self { hash: Proposal::new(&peers, 0).members, peers }
+        Self { hash: Proposal::new(&peers, Term::ALONE).members, peers }
     }
 }
 
@@ -182,7 +186,7 @@ pub(crate) struct StableView {
     /// The proposal that this node has promised, while its members are the current ones.
     proposal: Option<Proposal>,
     /// The term of the last proposal that this node has withdrawn. A peer's vote for it must not count again.
-    withdrawn_term: u64,
+    withdrawn_term: Term,
     was_agreed: bool,
     /// True from the loss of the majority until the members agree on a view again.
     is_healing: bool,
@@ -213,7 +217,7 @@ impl StableView {
             is_scope: false,
             former_voters: None,
             proposal: None,
-            withdrawn_term: 0,
+            withdrawn_term: Term::ALONE,
             was_agreed: false,
             is_healing: false,
             has_company: false,
@@ -298,7 +302,7 @@ impl StableView {
         }
         let is_unheard =
             |(peer, voting): (&Peer, Voting)| !voting.is_older() && !self.statements.has_ballot(peer);
-        if self.voters.term() == 0 && self.other_members().any(is_unheard) {
+        if self.voters.term() == Term::ALONE && self.other_members().any(is_unheard) {
             Mandate::Unknown
         } else {
             Mandate::Voted
@@ -326,7 +330,7 @@ impl StableView {
     ///
     /// Returns `false` beside an older release, where that can take a whole grace period.
     pub(crate) fn awaits_own_vote(&self) -> bool {
-        let is_voter = self.voters.term() > 0 && self.voters.installed().contains(&self.me);
+        let is_voter = self.voters.term() > Term::ALONE && self.voters.installed().contains(&self.me);
         let stays_in_company = self.seen.members.len() > 1 && !self.seen.draining.contains(&self.me);
         !is_voter && stays_in_company && self.has_majority() && !self.has_older_member()
     }
@@ -372,7 +376,7 @@ impl StableView {
     /// and is told.
     #[cfg(feature = "cache")]
     pub(crate) fn will_notice_end(&self, peer: &Peer, ending: &Peer) -> bool {
-        self.voters.term() > 0
+        self.voters.term() > Term::ALONE
             && self.voters.are_installed_together(peer, ending)
             && self.statements.has_ballot(peer)
             && !self.statements.misses(peer, ending)
@@ -381,16 +385,6 @@ impl StableView {
     /// Returns `true` if `ballot` has a later term than this node.
     pub(crate) fn is_behind(&self, ballot: &Ballot) -> bool {
         ballot.voters.term() > self.voters.term()
-    }
-
-    /// Returns `true` if `ballot` has a later term only because it comes from a younger cluster. A later term of this
-    /// cluster cannot exist while a majority of the voters is in the first one. Beyond that term, this side could be a
-    /// minority that has continued, and the ballot that of its majority.
-    fn is_behind_younger_cluster(&self, ballot: &Ballot) -> bool {
-        let is_in_first_term = |peer: &Peer| *peer == self.me || self.statements.has_term(peer, FIRST_TERM);
-        self.voters.term() == FIRST_TERM
-            && self.is_behind(ballot)
-            && self.voters.prevail_over(&ballot.voters, is_in_first_term)
     }
 
     fn is_member(&self, peer: &Peer) -> bool {
@@ -536,7 +530,9 @@ impl StableView {
     ) {
         let newly_missed = self.statements.record(from, &departures, ballot.as_ref());
         // Before the ended nodes lose their votes, which could make an outdated node a majority of the rest.
-        if let Some(ballot) = ballot.as_ref().filter(|ballot| self.is_behind_younger_cluster(ballot)) {
+        if let Some(ballot) = &ballot
+            && cluster_age::is_behind_younger(&self.voters, &ballot.voters, &self.me, &self.statements)
+        {
             self.voters.move_to(ballot.voters.term());
         }
         let is_outdated = older::has_given_up(&departures, &self.me);
@@ -580,7 +576,7 @@ impl StableView {
             let unlisted: Vec<Peer> =
                 absent.filter(|peer| !departures.absent.contains(peer)).cloned().collect();
             self.give_up_non_voters(&unlisted);
-        } else if ballot.voters.term() > 0 && ballot.vote != Vote::AnyAgreed {
+        } else if ballot.voters.term() > Term::ALONE && ballot.vote != Vote::AnyAgreed {
             self.voters.merge(ballot.voters, &self.me);
         }
         self.give_up_non_voters(&departures.given_up);
@@ -603,12 +599,17 @@ impl StableView {
         self.was_agreed |= has_joined && !self.seen.members.is_empty();
         self.has_company |= has_joined && self.seen.members.len() > 1;
         self.is_healing = !self.seen.is_agreed && (self.is_healing || !had_majority);
+
+        // First the voters are brought up to date, because every later step counts among them.
         self.older_voters.admit(&self.seen, &mut self.voters, &self.absences);
+        // Rule 5 comes before rule 7, so that a set's majority is counted without its ended nodes.
         self.remove_ended();
         self.voters.remove_younger(&self.members.peers);
-        if self.voters.term() == 0 {
+        if self.voters.term() == Term::ALONE {
             self.follow_members();
         }
+
+        // Then the grace periods are set, because rule 3 asks whether they have ended.
         let missing = self.missing_voters();
         if self.was_agreed {
             for voter in missing.iter().filter(|voter| !self.seen.view.contains(*voter)) {
@@ -619,12 +620,17 @@ impl StableView {
             // The split is healing, and the other absent peers are about to return too.
             self.absences.renew_grace(now);
         }
+
+        // Rules 1 to 4. This node promises before it counts, because its own promise may be the last one.
         self.vote(&missing);
         self.count_votes();
+        // Rule 6 applies only to a side that the vote has left a minority.
         self.continue_if_replaced();
         if self.former_shortfall().is_none() {
             self.former_voters = None;
         }
+
+        // Last, the nodes that have lost their votes above are no longer awaited, once their grace has ended.
         if self.seen.is_agreed && self.has_majority() {
             let overdue: Vec<Peer> = self.overdue().cloned().collect();
             self.give_up_non_voters(&overdue);
@@ -658,17 +664,17 @@ impl StableView {
         }
     }
 
-    /// In term 0, makes the members and the absent voters the voters. The voters of any peer with a term replace these.
+    /// In [`Term::ALONE`], makes the members and the absent voters the voters. Those of any cluster replace them.
     fn follow_members(&mut self) {
         let absent = self.absent_voters();
         let has_lost_company = self.has_company && !absent.is_empty();
         if has_lost_company {
-            // Losing a peer with which this node has agreed begins term 1, so the voters stop following the members.
-            return self.voters.install(self.voters.all().into_iter().cloned().collect(), FIRST_TERM);
+            // Losing a peer with which this node has agreed begins the first term, which fixes the voters.
+            return self.voters.install(self.voters.all().into_iter().cloned().collect(), Term::FIRST);
         }
         let mut voters = self.members();
         voters.extend(absent);
-        self.voters.install(voters, 0);
+        self.voters.install(voters, Term::ALONE);
     }
 
     /// Promises the members as the next voters if the voters may grow (rule 2) or drop the missing ones (rule 3).
@@ -690,7 +696,7 @@ impl StableView {
 
     /// Returns the term in which the members may become the voters: a later one if that drops a
     /// voter, the current one if no voter is missing, and otherwise `None`.
-    fn term_to_promise(&self, missing: &[Peer]) -> Option<u64> {
+    fn term_to_promise(&self, missing: &[Peer]) -> Option<Term> {
         let Members { peers: members, hash } = &self.members;
         let is_drop = |proposal: Proposal| proposal.members == *hash && proposal.term > self.voters.term();
         let of_members = self.statements.proposals().filter(|(peer, _)| self.is_member(peer));
@@ -700,8 +706,8 @@ impl StableView {
         let may_begin = self.seen.is_agreed && (proposed_by_peer.is_some() || self.should_propose(missing));
         let has_promised = self.proposal.is_some_and(is_drop);
         if (has_promised || may_begin) && self.has_majority() {
-            let least = self.voters.next_term(members).max(self.withdrawn_term.saturating_add(1));
-            return Some(least.max(proposed_by_peer.unwrap_or(0)));
+            let least = self.voters.next_term(members).max(self.withdrawn_term.after_withdrawal());
+            return Some(least.max(proposed_by_peer.unwrap_or(Term::ALONE)));
         }
         if missing.is_empty() { Some(self.voters.term()) } else { None }
     }
@@ -736,15 +742,15 @@ impl StableView {
                 self.install_members(proposal.term);
             }
         } else if self.seen.is_agreed {
-            // A node that has only ever been alone stays in term 0, so that it adopts the voters of the first cluster
+            // A node that has only ever been alone keeps its term, so that it adopts the voters of the first cluster
             // that it meets.
-            let has_cluster = self.has_company || proposal.term > 0;
+            let has_cluster = self.has_company || proposal.term > Term::ALONE;
             let accepts = |(peer, voting)| {
                 self.statements.accepts_agreed(peer, voting, proposal.term)
                     || self.statements.lists(peer, proposal)
             };
             if has_cluster && self.other_members().all(accepts) {
-                self.install_members(proposal.term.max(FIRST_TERM));
+                self.install_members(proposal.term.max(Term::FIRST));
             }
         } else if self.other_members().all(|(peer, _)| self.statements.lists(peer, proposal)) {
             self.voters.grow(self.members());
@@ -752,7 +758,7 @@ impl StableView {
     }
 
     /// Makes the current members the only set of voters, in `term`. A member that had been given up no longer is.
-    fn install_members(&mut self, term: u64) {
+    fn install_members(&mut self, term: Term) {
         self.voters.install(self.members(), term);
         if let Some(proposal) = &mut self.proposal {
             proposal.term = term;

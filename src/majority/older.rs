@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::absences::{Absences, MAX_REMEMBERED};
 use super::message::Proposal;
-use super::voters::FIRST_TERM;
+use super::term::Term;
 use super::{Departures, Observation, Voters};
 use crate::types::{NodeId, Peer};
 
@@ -60,7 +60,7 @@ impl OlderVoters {
             // The sender's voters replace this node's. They are only names, so the set starts empty, and each is
             // admitted once its incarnation is known.
             self.unmet = departures.stable.iter().take(MAX_REMEMBERED).cloned().collect();
-            voters.install(BTreeSet::new(), voters.term().max(FIRST_TERM));
+            voters.install(BTreeSet::new(), voters.term().max(Term::FIRST));
             self.admit(seen, voters, absences);
         }
         // The sender has dropped some of this node's voters, without a vote.

@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::absences::MAX_REMEMBERED;
 use super::message::{Ballot, Departures, Proposal, Vote, Voting};
+use super::term::Term;
 use crate::types::Peer;
 
 /// The fields of a peer's last ballot that do not list voters.
 #[derive(Clone, Copy, Debug)]
 struct LastBallot {
-    term: u64,
+    term: Term,
     vote: Vote,
 }
 
@@ -55,7 +56,7 @@ impl Statements {
     }
 
     /// Returns `true` if the last ballot of `peer` has this term.
-    pub(super) fn has_term(&self, peer: &Peer, term: u64) -> bool {
+    pub(super) fn has_term(&self, peer: &Peer, term: Term) -> bool {
         self.ballot(peer).is_some_and(|ballot| ballot.term == term)
     }
 
@@ -80,13 +81,13 @@ impl Statements {
 
     /// Returns `true` if the agreement of `peer` on a view counts as its promise to accept those members as the voters
     /// of `term`, so that no ballot needs to list them.
-    pub(super) fn accepts_agreed(&self, peer: &Peer, voting: Voting, term: u64) -> bool {
+    pub(super) fn accepts_agreed(&self, peer: &Peer, voting: Voting, term: Term) -> bool {
         let Some(ballot) = self.ballot(peer) else {
             // A node without a term waits for the peer's ballot, which tells whether it is joining a minority.
-            return term > 0 || voting.is_older();
+            return term > Term::ALONE || voting.is_older();
         };
         match ballot.vote {
-            Vote::AnyAgreed => ballot.term == 0 || ballot.term == term,
+            Vote::AnyAgreed => ballot.term == Term::ALONE || ballot.term == term,
             Vote::OnlyListed | Vote::For(_) => false,
         }
     }

@@ -1,23 +1,20 @@
 //! The sets of nodes among which a majority is counted.
 //!
 //! The voters change in two steps. Each node first promises the next set, and then needs a majority of that set too.
-//! The set is installed, and replaces the earlier ones, once all its nodes have promised it. The term orders the
-//! sets.
+//! The set is installed, and replaces the earlier ones, once all its nodes have promised it. The [`Term`] orders
+//! the sets.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use super::cluster_age::{self, OldestSet};
 use super::message::Proposal;
-use crate::types::{Incarnation, Peer};
+use super::term::Term;
+use crate::types::Peer;
 
 /// The most sets that a node keeps. Each change of the members that is never confirmed adds one.
 const MAX_SETS: usize = 64;
-/// The term of a cluster that has never dropped a voter. A node that has only been alone is in term 0.
-pub(super) const FIRST_TERM: u64 = 1;
-/// The least increase of the term by a vote. It is above the 1 of `forced_term`, so that a voted change outranks a
-/// forced one.
-const TERM_STEP: u64 = 2;
 
 /// The numbers of a side that lacks a majority. Caches send it to their peers, so its fields must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,27 +32,30 @@ impl Shortfall {
 
 /// A set of nodes that is, or may have become, the voters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct VoterSet {
-    peers: BTreeSet<Peer>,
+pub(super) struct VoterSet {
+    pub(super) peers: BTreeSet<Peer>,
     /// The term in which the set is installed, or would be.
-    term: u64,
+    pub(super) term: Term,
     /// False if the set is only promised: some other node may have installed it.
-    is_installed: bool,
+    pub(super) is_installed: bool,
 }
 
 /// The installed voters and their possible successors. A side is the majority if it is one in each set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Voters {
-    /// Rises whenever a node that may be running loses its vote. Zero until this node is part of a cluster.
-    term: u64,
+    term: Term,
     /// Oldest first.
     sets: Vec<VoterSet>,
 }
 
 // Getters.
 impl Voters {
-    pub(super) fn term(&self) -> u64 {
+    pub(super) fn term(&self) -> Term {
         self.term
+    }
+
+    pub(super) fn sets(&self) -> &[VoterSet] {
+        &self.sets
     }
 
     /// Returns the size of the largest set.
@@ -109,28 +109,11 @@ impl Voters {
         self.sets.iter().find_map(|set| set.shortfall(set.peers.intersection(chosen)))
     }
 
-    /// Returns `true` if `other` belongs to a younger cluster, and the nodes that `is_chosen` selects are a majority of
-    /// this one. Sets of the younger cluster that have already been merged do not count.
-    pub(super) fn prevail_over(&self, other: &Self, is_chosen: impl Fn(&Peer) -> bool) -> bool {
-        let Some(oldest) = self.oldest(|_| true) else { return false };
-        let is_younger = |set: &VoterSet| oldest.predates(set);
-        let has_majority =
-            |set: &VoterSet| set.shortfall(set.peers.iter().filter(|peer| is_chosen(peer))).is_none();
-        let mut own_sets = self.sets.iter().filter(|set| !is_younger(set));
-        other.oldest(|_| true).is_some_and(is_younger) && own_sets.all(has_majority)
-    }
-
-    /// Returns the installed set with the oldest node, of those that `is_chosen` selects.
-    fn oldest(&self, is_chosen: impl Fn(&VoterSet) -> bool) -> Option<&VoterSet> {
-        let chosen = self.sets.iter().filter(|set| set.is_installed && is_chosen(set));
-        chosen.min_by_key(|set| set.first_start())
-    }
-
     /// Returns the lowest term in which `peers` would succeed all other sets.
-    pub(super) fn next_term(&self, peers: &BTreeSet<Peer>) -> u64 {
-        let mut next = self.term.saturating_add(TERM_STEP);
+    pub(super) fn next_term(&self, peers: &BTreeSet<Peer>) -> Term {
+        let mut next = self.term.after_vote();
         for set in &self.sets {
-            let least = if set.peers == *peers { set.term } else { set.term.saturating_add(TERM_STEP) };
+            let least = if set.peers == *peers { set.term } else { set.term.after_vote() };
             next = next.max(least);
         }
         next
@@ -138,16 +121,16 @@ impl Voters {
 
     /// Returns the term for voters that are installed without a vote. It is above all terms known here, but below that
     /// of a majority which has voted meanwhile.
-    pub(super) fn forced_term(&self) -> u64 {
-        let latest = self.sets.iter().map(|set| set.term).fold(self.term, u64::max);
-        latest.saturating_add(1)
+    pub(super) fn forced_term(&self) -> Term {
+        let latest = self.sets.iter().map(|set| set.term).fold(self.term, Term::max);
+        latest.after_force()
     }
 }
 
 // Commands.
 impl Voters {
     /// Replaces all sets with `peers`.
-    pub(super) fn install(&mut self, peers: BTreeSet<Peer>, term: u64) {
+    pub(super) fn install(&mut self, peers: BTreeSet<Peer>, term: Term) {
         self.term = term;
         self.sets = vec![VoterSet { peers, term, is_installed: true }];
     }
@@ -158,7 +141,7 @@ impl Voters {
     }
 
     /// Requires a majority of `peers` too, because another node may install them in `term`.
-    pub(super) fn promise(&mut self, peers: &BTreeSet<Peer>, term: u64) {
+    pub(super) fn promise(&mut self, peers: &BTreeSet<Peer>, term: Term) {
         // Every ballot repeats the promise, which then needs no copy.
         if !self.sets.iter().any(|set| set.term == term && set.peers == *peers) {
             self.add(VoterSet { peers: peers.clone(), term, is_installed: false });
@@ -176,7 +159,8 @@ impl Voters {
             // A proposed drop that includes this node cannot be installed without this node's own vote. Adopting
             // the set without that vote would pass it on, and only block other nodes.
             let needs_own_vote = is_drop && set.peers.contains(me);
-            let is_younger_drop = is_drop && self.oldest(|_| true).is_some_and(|own| own.predates(&set));
+            let is_younger_drop =
+                is_drop && OldestSet::among(&self.sets).is_some_and(|own| own.predates(&set));
             if !needs_own_vote && !is_younger_drop {
                 self.add(set);
             }
@@ -184,29 +168,16 @@ impl Voters {
     }
 
     /// Moves these voters and their promises to the later `term` of another cluster, so that a merge keeps them.
-    pub(super) fn move_to(&mut self, term: u64) {
-        let increase = term.saturating_sub(self.term);
-        self.term += increase;
+    pub(super) fn move_to(&mut self, term: Term) {
         for set in &mut self.sets {
-            set.term = set.term.saturating_add(increase);
+            set.term = set.term.moved(self.term, term);
         }
+        self.term = self.term.max(term);
     }
 
-    /// Removes the sets that a younger cluster has installed or promised, if they lack a majority among `members` and
-    /// an older cluster's set has one. Also removes that cluster's own outdated promises, which lack one of its nodes
-    /// among `members`.
+    /// See [`cluster_age::remove_younger`].
     pub(super) fn remove_younger(&mut self, members: &BTreeSet<Peer>) {
-        if self.sets.len() < 2 {
-            return;
-        }
-        let has_majority = |set: &VoterSet| set.shortfall(set.peers.intersection(members)).is_none();
-        let Some(oldest) = self.oldest(has_majority).cloned() else { return };
-        let must_go = |set: &VoterSet| !has_majority(set) && set.yields_to(&oldest, members);
-        if self.sets.iter().any(|set| set.is_installed && must_go(set)) {
-            // The drops that the younger cluster has promised end with its voters.
-            self.sets.retain(|set| set.is_installed || !oldest.predates(set));
-        }
-        self.sets.retain(|set| !must_go(set));
+        cluster_age::remove_younger(&mut self.sets, members);
     }
 
     /// Adds `peer` to the installed sets without a vote, because a node of an older release has named it as a voter.
@@ -244,28 +215,12 @@ impl Voters {
 
 impl VoterSet {
     /// Returns `None` if the nodes of this set that `chosen` yields, in order, are its majority.
-    fn shortfall<'a>(&self, chosen: impl Iterator<Item = &'a Peer>) -> Option<Shortfall> {
+    pub(super) fn shortfall<'a>(&self, chosen: impl Iterator<Item = &'a Peer>) -> Option<Shortfall> {
         let mut chosen = chosen.peekable();
         let wins_ties = chosen.peek().copied() == self.peers.first();
         let needed = if wins_ties { self.peers.len().div_ceil(2) } else { self.peers.len() / 2 + 1 };
         let present = chosen.take(needed).count();
         if present < needed { Some(Shortfall { present, needed }) } else { None }
-    }
-
-    fn first_start(&self) -> Option<Incarnation> {
-        self.peers.iter().map(|peer| peer.incarnation).min()
-    }
-
-    /// Returns `true` if `other` has none of these nodes, and only younger ones than the oldest of them.
-    fn predates(&self, other: &VoterSet) -> bool {
-        self.peers.is_disjoint(&other.peers) && self.first_start() < other.first_start()
-    }
-
-    /// Returns `true` if this set neither succeeds the installed set `older` nor belongs to an older cluster. A
-    /// successor in the same term has all of that set's nodes that still run, such as the `members`.
-    fn yields_to(&self, older: &VoterSet, members: &BTreeSet<Peer>) -> bool {
-        let lacks_member = older.peers.intersection(members).any(|peer| !self.peers.contains(peer));
-        self.term == older.term && lacks_member && older.first_start() <= self.first_start()
     }
 
     /// Returns `true` if `other` adds no requirement to this set. Within a term the voters only grow, so an installed

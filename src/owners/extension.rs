@@ -187,7 +187,7 @@ async fn run<T: Tenant>(host: Arc<Host>, tenant: Arc<T>, calls: Handler) {
         tasks.spawn(partition::run(host.clone(), tenant.clone(), partition));
     }
     while tasks.join_next().await.is_some() {}
-    while host.table.lock().has_stopping() {
+    while host.table.lock().leaving_actors().has_stopping() {
         sleep(STOP_POLL).await;
     }
     // The farewell follows the last reply on each link. A call that is open after it has not run, so its caller can

@@ -468,12 +468,12 @@ impl Host {
                 let page = tenant.upgrade().and_then(|tenant| tenant.list_leaving(partition, from));
                 let Some((page, next)) = page else { return encode(&Answer::Done, b"") };
                 if next.is_none() {
-                    self.table.lock().handle_actors_listed(partition, origin);
+                    self.table.lock().leaving_actors_mut().handle_listed(partition, origin);
                 }
                 return encode(&Answer::Listed { next }, &page);
             }
             Control::Leaving { partition } => {
-                let has_leaving = self.table.lock().has_leaving(partition);
+                let has_leaving = self.table.lock().leaving_actors().includes(partition);
                 if has_leaving { Answer::Owned } else { Answer::Done }
             }
             Control::Rest => T::answer_rest(&self.driver),

@@ -22,7 +22,7 @@ pub(crate) struct LeavingActor {
 
 impl LeavingActor {
     pub(crate) fn new(host: &Arc<Host>, partition: u32, token: u64) -> Self {
-        host.table.lock().handle_actor_leaving(partition, token);
+        host.table.lock().leaving_actors_mut().add(partition, token);
         Self { host: host.clone(), partition, token, has_stopped: false }
     }
 
@@ -30,7 +30,7 @@ impl LeavingActor {
     pub(crate) fn handle_stopped(&mut self) {
         if !self.has_stopped {
             self.has_stopped = true;
-            self.host.table.lock().handle_actor_stopped(self.partition, self.token);
+            self.host.table.lock().leaving_actors_mut().handle_stopped(self.partition, self.token);
         }
     }
 
@@ -42,7 +42,7 @@ impl LeavingActor {
     /// Records that the actor's state has arrived at `successor`, so that a drain waits for its
     /// [receipt](super::receipt).
     pub(crate) fn handle_taken(&self, successor: &Grant) {
-        self.host.table.lock().handle_actor_taken(self.partition, successor);
+        self.host.table.lock().handle_state_taken(self.partition, successor);
     }
 }
 
@@ -50,8 +50,8 @@ impl Drop for LeavingActor {
     fn drop(&mut self) {
         self.handle_stopped();
         let mut table = self.host.table.lock();
-        table.handle_actor_gone(self.partition, self.token);
-        if table.has_leaving(self.partition) {
+        table.leaving_actors_mut().remove(self.partition, self.token);
+        if table.leaving_actors().includes(self.partition) {
             return;
         }
         let may_end_drain = table.facts().draining;
@@ -86,6 +86,7 @@ pub(crate) async fn is_any_left(host: &Arc<Host>, partition: u32, listed: &BTree
     let mut members = host.table.lock().facts().members.clone();
     members.retain(|peer, _| !listed.contains(peer));
     let answers = host.ask_all(&members, Control::Leaving { partition }).await;
-    let has_own = !listed.contains(host.driver.node.me()) && host.table.lock().has_leaving(partition);
+    let has_own =
+        !listed.contains(host.driver.node.me()) && host.table.lock().leaving_actors().includes(partition);
     has_own || answers.iter().any(|answer| *answer != Answer::Done)
 }

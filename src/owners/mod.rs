@@ -129,11 +129,13 @@
 // * A *line* is a sequence of grants, each of which continues the one before. A split can give a partition several
 //   lines, and a line's *branch* is its rank among them. A *rival* is an owner, state or actor of another line.
 // * A *claim* is the attempt of a node, the *claimant*, to get the next grant. A *demand* is a repeated claim that also
-//   asks the owner to release. A member's *report* has the latest grant that it knows of, and the state that it keeps.
+//   asks the owner to release. A member's *report* has a grant, usually the latest that it knows of, and
+//   the state that it keeps.
 // * A released state is *parked*, and an actor of a released partition is *leaving*, until a later owner has the state.
 //   That owner's *receipt* says that the application has accepted the states, or how many were lost.
 // * A host *retires* once it has drained and released every partition, and says so in a *farewell*.
 // * A *sequencer* is the queue of this node's calls to one partition or actor. Each call has a *place* in it.
+pub(crate) mod branch;
 mod budget;
 pub(crate) mod call;
 mod config;

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::branch::Branch;
 use super::host::{Host, supports_turns};
 use super::lease::Terms;
 use super::name::Flavor;
@@ -158,7 +159,7 @@ impl Watcher {
     /// whether it has actors. It also lets the node ask for failed partitions back when that is due.
     fn read_tenancy(&self, now: Duration) -> Tenancy {
         let host = &self.host;
-        let holds_any = |table: &Table| table.owned() > 0 || table.has_any_leaving();
+        let holds_any = |table: &Table| table.owned() > 0 || !table.leaving_actors().is_empty();
         let serves_actors = host.config.name.flavor == Flavor::Actors;
         let has_actors = serves_actors && holds_any(&host.table.lock());
         let is_forked = serves_actors && host.table.lock().is_forked();
@@ -333,7 +334,7 @@ async fn send_reports(host: &Host, peer: &Peer) -> bool {
 }
 
 /// Has the partition's owner rank its line as a majority's. An owner that has joined since the takeover cannot tell.
-async fn promote(host: Arc<Host>, partition: u32, before: u64) {
+async fn promote(host: Arc<Host>, partition: u32, before: Branch) {
     loop {
         let Some(owner) = host.table.lock().promoter(partition, before) else { return };
         if supports_turns(&host.driver, &owner.node)

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::Inherited;
+use super::branch::Branch;
 use crate::cache::Term;
 use crate::majority::{Ballot, Departures};
 use crate::types::{Incarnation, NodeId, Peer};
@@ -29,7 +30,7 @@ pub(super) const ACTORS_PER_MESSAGE: usize = 16 << 10;
 pub(crate) struct Grant {
     pub(crate) token: u64,
     /// The rank of this line of owners. Of two rival states, that with the lower branch continues.
-    pub(crate) branch: u64,
+    pub(crate) branch: Branch,
     /// The token with which the state began, or last lost changes.
     pub(crate) origin: u64,
     pub(crate) owner: Peer,
@@ -68,8 +69,9 @@ impl Kind {
 /// One node's knowledge of a partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
-    /// The grant with the highest token that the node knows of.
-    pub(crate) latest: Option<Grant>,
+    /// The grant that a claim must succeed or outrank. It is usually the latest that the node knows of; `Slot::report`
+    /// has the exceptions.
+    pub(crate) grant: Option<Grant>,
     /// The state that the node has, in use or released.
     pub(crate) kept: Option<(Grant, Kind)>,
 }
@@ -227,7 +229,7 @@ pub(crate) enum Control {
     ResumeSubstitute { resume: Box<Resume>, since: u64 },
     /// Tells the owner that its side, which took over from the branch `before` as a minority, is now the majority.
     /// Needs the capability `ActorTurns`.
-    Promote { partition: u32, before: u64 },
+    Promote { partition: u32, before: Branch },
     /// Asks for a page of the receiver's leaving actors, with which the sender begins a state of this `origin`. The answer
     /// is `Listed`, or `Done` if there is no list. Needs the capability `ActorLists`.
     List { partition: u32, origin: u64, from: ActorId },
@@ -365,8 +367,8 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let owner = Peer::new(NodeId::new("a").unwrap(), Incarnation::new(7).unwrap());
-        let grant = Grant { token: 9, branch: 8, origin: 6, owner: owner.clone() };
-        let report = Report { latest: None, kept: Some((grant.clone(), Kind::Partial)) };
+        let grant = Grant { token: 9, branch: Branch::begun_at(8), origin: 6, owner: owner.clone() };
+        let report = Report { grant: None, kept: Some((grant.clone(), Kind::Partial)) };
         let requests = [
             Control::Claim { partition: 1, members: 2, demand: true },
             Control::Fetch { partition: 1, token: 2, offset: 3, clock: 4 },

@@ -12,7 +12,9 @@ use crate::cache::consensus::{CopyMessage, Decided, SearchMessage, StrongContext
 use crate::cache::error::CacheError;
 use crate::cache::operation::{Command, Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::{self, Config, Context, Coverage, OwnerState, ReplicaEffect, ReplicaMessage};
+use crate::cache::replica::{
+    self, Config, Context, Coverage, EpochRank, OwnerState, ReplicaEffect, ReplicaMessage,
+};
 use crate::cache::store::Store;
 use crate::cache::term::Term;
 use crate::cache::version::{Epoch, Version};
@@ -422,21 +424,21 @@ impl Replica {
         }
     }
 
-    /// Returns the epoch counter of the newest config, if that is known to be effective.
-    pub(super) fn effective_counter(&self) -> Option<u64> {
+    /// Returns the rank of the newest config, if that is known to be effective.
+    pub(super) fn effective_rank(&self) -> Option<EpochRank> {
         match self {
-            Replica::Plain(replica) => replica.effective_counter(),
+            Replica::Plain(replica) => replica.effective_rank(),
             #[cfg(feature = "consensus")]
             Replica::Strong(_) => None,
         }
     }
 
-    /// Returns the epoch counter that another cluster must exceed to win a merge.
-    pub(super) fn counter_ceiling(&self, ctx: Context<'_>) -> u64 {
+    /// Returns the rank that another cluster must exceed to win a merge.
+    pub(super) fn rank_ceiling(&self, ctx: Context<'_>) -> EpochRank {
         match self {
-            Replica::Plain(replica) => replica.counter_ceiling(ctx),
+            Replica::Plain(replica) => replica.rank_ceiling(ctx),
             #[cfg(feature = "consensus")]
-            Replica::Strong(_) => 0,
+            Replica::Strong(_) => EpochRank::LOWEST,
         }
     }
 

@@ -25,26 +25,22 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::peers::{Hello, Peers};
-use crate::cache::replica::Overtaking;
+use crate::cache::replica::{EpochRank, Overtaking};
 use crate::types::{Incarnation, NodeId, Peer};
 use crate::wire::capabilities::Capability;
 
 /// How long two clusters stay apart if the older cannot stride with all partitions. It allows for a crash meanwhile.
 const MEETING_TIMEOUT: Duration = Duration::from_secs(10);
-/// The least lead over the younger cluster's counters, which is more than that cluster strides during the meeting.
-const LEAD: u64 = 1 << 39;
-/// Reported counters are cut to this, so that a faulty peer cannot exhaust the epochs.
-const MAX_COUNTER: u64 = 1 << 62;
 
 /// Identifies a cluster, and how far it has got ahead of younger ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Cluster {
     /// The lower founder is the older.
     founder: Option<(Incarnation, NodeId)>,
-    /// The epoch counter that all partitions must pass.
-    target: u64,
+    /// The rank that all partitions must pass.
+    target: EpochRank,
     /// The last target that they have passed.
-    passed: u64,
+    passed: EpochRank,
 }
 
 impl Cluster {
@@ -65,20 +61,20 @@ impl Cluster {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Founding {
     cluster: Cluster,
-    /// The highest epoch counter that the sender knows in its cluster.
-    highest: u64,
+    /// The highest rank that the sender knows in its cluster.
+    highest: EpochRank,
 }
 
 impl Founding {
     pub(super) const TAG: u8 = 78;
 }
 
-/// The range of the epoch counters of a shard's partitions.
+/// The range of the ranks of a shard's partitions.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Counters {
-    /// Zero if some partition has no config that is known to be effective.
-    pub(super) lowest: u64,
-    pub(super) highest: u64,
+pub(super) struct Ranks {
+    /// The lowest rank if some partition has no config that is known to be effective.
+    pub(super) lowest: EpochRank,
+    pub(super) highest: EpochRank,
 }
 
 /// The exchange on the current link to one peer.
@@ -109,7 +105,7 @@ pub(super) struct Foundings {
 // Getters.
 impl Foundings {
     pub(super) fn overtaking(&self) -> Overtaking {
-        let joined_at = self.adopted.as_ref().map_or(0, |report| report.cluster.passed);
+        let joined_at = self.adopted.as_ref().map_or(EpochRank::LOWEST, |report| report.cluster.passed);
         Overtaking { joined_at, target: self.own.target, has_met_rival: self.has_met_rival }
     }
 
@@ -119,9 +115,9 @@ impl Foundings {
         !peers.takes_part(&Peer::new(node.clone(), *incarnation))
     }
 
-    /// Returns the epoch counter that the partitions have yet to pass.
+    /// Returns the rank that the partitions have yet to pass.
     #[inline]
-    pub(super) fn open_target(&self) -> Option<u64> {
+    pub(super) fn open_target(&self) -> Option<EpochRank> {
         self.own.is_overtaking().then_some(self.own.target)
     }
 
@@ -151,7 +147,7 @@ impl Foundings {
             return false;
         }
         let sent = self.exchanges.get(peer).and_then(|exchange| exchange.sent.as_ref());
-        let is_outranked = sent.is_some_and(|sent| sent.highest + LEAD <= theirs.passed);
+        let is_outranked = sent.is_some_and(|sent| theirs.passed.leads_cluster(sent.highest));
         // A peer that is up already shares this node's partitions.
         is_outranked || peers.is_up(peer)
     }
@@ -171,8 +167,8 @@ impl Foundings {
     }
 
     pub(super) fn handle_report(&mut self, from: &Peer, mut report: Founding) {
-        report.highest = report.highest.min(MAX_COUNTER);
-        report.cluster.target = report.cluster.target.min(target_above(MAX_COUNTER));
+        report.highest = report.highest.capped();
+        report.cluster.target = report.cluster.target.min(EpochRank::MAX_REPORTED.overtaking_target());
         report.cluster.passed = report.cluster.passed.min(report.cluster.target);
         // Nodes that found one cluster together can name different founders for a moment.
         let is_admitted = self.exchanges.get(from).is_some_and(|exchange| exchange.is_admitted);
@@ -195,19 +191,13 @@ impl Foundings {
     }
 
     /// Applies the reports so far to the current state of the shard.
-    pub(super) fn handle_state(
-        &mut self,
-        peers: &Peers,
-        counters: Counters,
-        has_majority: bool,
-        now: Duration,
-    ) {
+    pub(super) fn handle_state(&mut self, peers: &Peers, ranks: Ranks, has_majority: bool, now: Duration) {
         let adoptable = self.reports().filter(|(peer, theirs)| self.may_adopt(peer, &theirs.cluster, peers));
         if let Some((_, oldest)) = adoptable.min_by_key(|(_, theirs)| &theirs.cluster.founder) {
             self.adopt(oldest.clone());
         }
         let former_target = self.own.target;
-        self.raise_target(peers, counters);
+        self.raise_target(peers, ranks);
         let gains_majority = has_majority && !self.had_majority;
         self.had_majority = has_majority;
         let starts_over = self.own.is_overtaking() && (gains_majority || self.deadline.is_none());
@@ -217,7 +207,7 @@ impl Foundings {
         let is_overdue = self.deadline.take_if(|deadline| *deadline <= now).is_some();
         let is_bridged = self.own.is_overtaking()
             && self.exchanges.keys().any(|peer| peers.has(peer, Capability::ClusterAges) == Some(false));
-        if counters.lowest > self.own.target || (is_overdue && has_majority) || is_bridged {
+        if ranks.lowest > self.own.target || (is_overdue && has_majority) || is_bridged {
             self.own.passed = self.own.target;
         }
         if is_overdue && self.own.is_overtaking() {
@@ -226,7 +216,7 @@ impl Foundings {
     }
 
     /// Takes over the progress of this cluster's other nodes, and aims above every younger cluster.
-    fn raise_target(&mut self, peers: &Peers, counters: Counters) {
+    fn raise_target(&mut self, peers: &Peers, ranks: Ranks) {
         let mut own = self.own.clone();
         for (_, theirs) in self.reports() {
             if theirs.cluster.founder == own.founder {
@@ -235,10 +225,12 @@ impl Foundings {
             }
         }
         for (peer, theirs) in self.reports() {
-            if own.is_older_than(&theirs.cluster) && !peers.is_up(peer) && theirs.highest + LEAD > own.target
+            if own.is_older_than(&theirs.cluster)
+                && !peers.is_up(peer)
+                && !own.target.leads_cluster(theirs.highest)
             {
-                // It is above this cluster's counters too, so that it separates all writes from before the meeting.
-                own.target = target_above(theirs.highest.max(counters.highest));
+                // It is above this cluster's ranks too, so that it separates all writes from before the meeting.
+                own.target = theirs.highest.max(ranks.highest).overtaking_target();
             }
         }
         self.own = own;
@@ -264,10 +256,10 @@ impl Foundings {
     }
 
     /// Returns the reports that are due, and counts them as sent.
-    pub(super) fn poll_reports(&mut self, peers: &Peers, counters: Counters) -> Vec<(Peer, Founding)> {
+    pub(super) fn poll_reports(&mut self, peers: &Peers, ranks: Ranks) -> Vec<(Peer, Founding)> {
         // A node that has just joined knows no config yet.
-        let inherited = self.adopted.as_ref().map_or(0, |report| report.highest);
-        let highest = counters.highest.max(inherited).min(MAX_COUNTER);
+        let inherited = self.adopted.as_ref().map_or(EpochRank::LOWEST, |report| report.highest);
+        let highest = ranks.highest.max(inherited).capped();
         let mut due = Vec::new();
         // A peer has an exchange once it has greeted this node, so it has the cache open.
         for (peer, exchange) in &mut self.exchanges {
@@ -310,11 +302,6 @@ impl Foundings {
     }
 }
 
-/// Returns a round number, so that nodes which know slightly different counters choose the same target.
-fn target_above(counter: u64) -> u64 {
-    (counter.min(MAX_COUNTER) + 2 * LEAD).next_multiple_of(LEAD)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -324,7 +311,8 @@ mod tests {
     #[test]
     fn golden_bytes_of_a_founding() {
         let founder = Some((Incarnation::new(300).unwrap(), NodeId::new("a").unwrap()));
-        let report = Founding { cluster: Cluster { founder, target: 5, passed: 4 }, highest: 3 };
+        let [target, passed, highest] = [5, 4, 3].map(EpochRank::from_counter);
+        let report = Founding { cluster: Cluster { founder, target, passed }, highest };
         let message = Message::Founding(Box::new(report));
         let bytes = [78, 1, 172, 2, 1, b'a', 5, 4, 3];
         assert_eq!(encode(&message), bytes);

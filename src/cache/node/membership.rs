@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::any_replica::Replica;
 use super::briefings::{Briefing, Briefings};
-use super::foundings::{Counters, Founding, Foundings};
+use super::foundings::{Founding, Foundings, Ranks};
 use super::message::CacheMessage;
 use super::outbox::Outbox;
 use super::peers::{Hello, PeerUpdate, Peers};
@@ -23,7 +23,9 @@ use super::told_configs::{ConfigDigest, ToldConfigs};
 use super::waivers::Waivers;
 use crate::cache::config::{CacheConfig, LossPolicy};
 use crate::cache::error::CacheError;
-use crate::cache::replica::{Arrival, CacheSide, Config, Departed, Mutation, Participants, ReplicaMessage};
+use crate::cache::replica::{
+    Arrival, CacheSide, Config, Departed, EpochRank, Mutation, Participants, ReplicaMessage,
+};
 use crate::majority::{
     Audience, Ballot, Departures, Fate, Mandate, Observation, Shortfall, Side, StableView, Voting,
 };
@@ -44,9 +46,9 @@ pub(super) fn hold_deadline(config: &CacheConfig, now: Duration) -> Duration {
     now.saturating_add(config.operation_timeout / 2)
 }
 
-/// Returns the value for [`Counters::lowest`].
-fn lowest_counter(replicas: &Replicas) -> u64 {
-    replicas.iter().map(|replica| replica.effective_counter().unwrap_or(0)).min().unwrap_or(0)
+/// Returns the value for [`Ranks::lowest`].
+fn lowest_rank(replicas: &Replicas) -> EpochRank {
+    replicas.iter().map(|replica| replica.effective_rank().unwrap_or_default()).min().unwrap_or_default()
 }
 
 /// The other parts of the shard, which [`Membership`] borrows for an input that may send messages.
@@ -180,7 +182,7 @@ impl Membership {
     /// Returns `true` if all partitions have got ahead of a younger cluster since the last refresh.
     #[inline]
     pub(super) fn has_just_overtaken(&self, replicas: &Replicas) -> bool {
-        self.foundings.open_target().is_some_and(|target| lowest_counter(replicas) > target)
+        self.foundings.open_target().is_some_and(|target| lowest_rank(replicas) > target)
     }
 
     /// Returns the peers that may still be running, but without which the loss policy lets a partition continue.
@@ -404,8 +406,8 @@ impl Membership {
     /// Recomputes the participants from all inputs so far, and tells the peers of new departures and voters.
     pub(super) fn refresh(&mut self, ctx: &mut MembershipContext<'_>) -> Changes {
         self.refresh_due = None;
-        let counters = self.counters(ctx);
-        self.compare_foundings(counters, ctx.now);
+        let ranks = self.ranks(ctx);
+        self.compare_foundings(ranks, ctx.now);
         let live = self.peers.participants().cloned().collect();
         let mut is_confirmed = self.briefings.compare(&live, &self.peers, &ctx.settings.me);
         if ctx.settings.rules.breaks(Mutation::UnbriefedVoters) {
@@ -425,30 +427,30 @@ impl Membership {
         if changes.participants {
             self.changed_at = ctx.now;
         }
-        self.share_founding(counters, ctx);
+        self.share_founding(ranks, ctx);
         changes
     }
 
-    fn counters(&self, ctx: &MembershipContext<'_>) -> Counters {
+    fn ranks(&self, ctx: &MembershipContext<'_>) -> Ranks {
         let base = ctx.settings.context(&self.participants, ctx.now);
-        let highest = ctx.replicas.iter().map(|replica| replica.counter_ceiling(base)).max();
-        Counters { lowest: lowest_counter(ctx.replicas), highest: highest.unwrap_or(0) }
+        let highest = ctx.replicas.iter().map(|replica| replica.rank_ceiling(base)).max();
+        Ranks { lowest: lowest_rank(ctx.replicas), highest: highest.unwrap_or_default() }
     }
 
     /// Decides to which cluster this node belongs, and which peers belong to another.
-    fn compare_foundings(&mut self, counters: Counters, now: Duration) {
+    fn compare_foundings(&mut self, ranks: Ranks, now: Duration) {
         let has_majority = self.stable.voters().shortfall(|voter| self.peers.takes_part(voter)).is_none();
-        self.foundings.handle_state(&self.peers, counters, has_majority, now);
+        self.foundings.handle_state(&self.peers, ranks, has_majority, now);
         let rivals = self.foundings.rivals(&self.peers);
         self.peers.handle_rivals(&rivals);
     }
 
     /// Founds a cluster if that is due, tells the peers of this node's cluster, and admits those that belong to no other.
-    fn share_founding(&mut self, counters: Counters, ctx: &mut MembershipContext<'_>) {
+    fn share_founding(&mut self, ranks: Ranks, ctx: &mut MembershipContext<'_>) {
         if self.stable.is_agreed() && self.participants.side.shortfall_in_cache_or_scope.is_none() {
             self.foundings.handle_agreement(&self.participants.live);
         }
-        for (peer, report) in self.foundings.poll_reports(&self.peers, counters) {
+        for (peer, report) in self.foundings.poll_reports(&self.peers, ranks) {
             self.send(&peer, Message::Founding(Box::new(report)), ctx);
         }
         self.foundings.admit(&self.peers);

@@ -35,7 +35,7 @@ use std::collections::BTreeSet;
 use super::message::ReplicaMessage;
 use super::primary::Leading;
 use super::quorum::is_prefix;
-use super::split::is_established;
+use super::rank::EpochRank;
 use super::stream::Phase;
 use super::{CacheEvent, Context, Mutation, Overtaking, Replica, Role};
 use crate::cache::error::CacheError;
@@ -151,9 +151,10 @@ fn began_apart(store: &Store, theirs: &SnapshotHeader, ctx: Context<'_>) -> bool
     let Some(their_last) = theirs.lineage.epoch() else { return true };
     let Overtaking { target: met_at, has_met_rival, .. } = ctx.members.side.overtaking;
     let began_later = matches!(theirs.lineage.entries(), [(first, None), ..] if first > our_first);
-    let is_foreign = !is_established(their_last) || their_last.counter < met_at;
+    let is_foreign = !EpochRank::is_established(their_last) || EpochRank::of(their_last) < met_at;
     // The younger cluster's history survives if the meeting fails. An older minority joins it without a target.
-    let predates_meeting = if met_at == 0 { has_met_rival } else { our_first.counter < met_at };
+    let predates_meeting =
+        if met_at == EpochRank::LOWEST { has_met_rival } else { EpochRank::of(our_first) < met_at };
     began_later || is_foreign || (our_base.is_none() && predates_meeting)
 }
 
@@ -269,7 +270,8 @@ impl Replica {
         }
         self.store.unload(&mut offered.entries);
         let met_at = ctx.members.side.overtaking.target;
-        let predates_meeting = merging.header.applied.as_ref().is_some_and(|end| end.epoch.counter < met_at);
+        let predates_meeting =
+            merging.header.applied.as_ref().is_some_and(|end| EpochRank::of(&end.epoch) < met_at);
         if holds_logs(ctx) && predates_meeting && common_write(plan).is_none() {
             log::demote_heads(&mut offered.entries);
         }

@@ -88,7 +88,8 @@
 //! # Source files
 //! Each file gives its part of the argument in detail: `takeover` (starting an epoch), `primary` (serving and
 //! committing), `stream` and `snapshot` (replication), `follower` (fencing), `reconfigure` (owner changes,
-//! hand-over, purging tombstones), `orderly` (changes without a fault), `split` (which side survives) and `merge`.
+//! hand-over, purging tombstones), `orderly` (changes without a fault), `split` and `rank` (which side survives) and
+//! `merge`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -116,6 +117,7 @@ mod outputs;
 mod participants;
 mod primary;
 mod quorum;
+pub(crate) mod rank;
 mod reconfigure;
 mod rules;
 mod snapshot;
@@ -145,16 +147,13 @@ pub(crate) use participants::{Arrival, CacheSide, Departed, Overtaking, Particip
 use primary::Leading;
 pub(crate) use quorum::contains;
 use quorum::is_prefix;
+pub(crate) use rank::EpochRank;
 pub use rules::{Mutation, Rules};
 use split::Rivals;
 pub(crate) use split::check_majority;
 
 use takeover::{Inquiry, StalePromise};
 pub(crate) use zones::Zones;
-
-/// The modulus that reduces an incarnation to an initial epoch counter. A Unix time in nanoseconds stays
-/// below it until the year 2116.
-const INITIAL_COUNTER_LIMIT: u64 = 1 << 62;
 
 /// The node-wide state that a replica borrows for each input.
 #[derive(Clone, Copy, Debug)]
@@ -168,6 +167,13 @@ pub(crate) struct Context<'a> {
     pub(crate) rules: Rules,
     /// The rate limiter for snapshots.
     pub(crate) budget: &'a Budget,
+}
+
+impl Context<'_> {
+    /// Returns the rank at which this node would create a partition now.
+    fn initial_rank(&self) -> EpochRank {
+        EpochRank::initial(self.me.incarnation, self.now)
+    }
 }
 
 /// The newest config that a node has learned of.
@@ -246,7 +252,7 @@ impl Replica {
             // A reopened cache is the same peer and must not reuse an epoch, so the counter grows with the
             // node's uptime. Where incarnations are timestamps, a partition that is recreated after the loss
             // of all replicas also gets later epochs than the lost ones.
-            highest_counter: initial_counter(ctx),
+            highest_counter: ctx.initial_rank().counter(),
             disorder_counter: None,
             outputs: Outputs::default(),
         }
@@ -645,11 +651,4 @@ impl Replica {
         self.whole = false;
         self.outputs.mark_changed();
     }
-}
-
-/// Returns the node's initial epoch counter: its incarnation plus its uptime in microseconds. Both are
-/// bounded, because an incarnation may be any number and peers ignore counters that are out of range.
-fn initial_counter(ctx: Context<'_>) -> u64 {
-    (ctx.me.incarnation.get() % INITIAL_COUNTER_LIMIT)
-        .saturating_add(u64::try_from(ctx.now.as_micros()).unwrap_or(0).min(INITIAL_COUNTER_LIMIT / 4))
 }

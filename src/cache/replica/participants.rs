@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::rank::EpochRank;
 use super::zones::Zones;
 use crate::majority::{Shortfall, Voters};
 use crate::types::Peer;
@@ -125,20 +126,20 @@ pub(crate) struct CacheSide {
     pub(crate) overtaking: Overtaking,
 }
 
-/// The epoch counters by which this cluster gets ahead of a younger one. Both are zero until it has met one.
+/// The ranks by which this cluster gets ahead of a younger one. Both are the lowest until it has met one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Overtaking {
-    /// The counter that the cluster had passed when this node joined it. A lower config is from the losing cluster.
-    pub(crate) joined_at: u64,
-    /// The counter that every partition must pass. Both clusters' writes from before the meeting are below it.
-    pub(crate) target: u64,
+    /// The rank that the cluster had passed when this node joined it. A lower config is from the losing cluster.
+    pub(crate) joined_at: EpochRank,
+    /// The rank that every partition must pass. Both clusters' writes from before the meeting are below it.
+    pub(crate) target: EpochRank,
     /// True once this node has been linked to a node of another cluster, older or younger.
     pub(crate) has_met_rival: bool,
 }
 
 impl Overtaking {
-    /// Returns true if a primary whose epoch has this counter must stride past the target.
-    pub(super) fn is_due(self, counter: u64) -> bool {
-        self.joined_at < counter && counter <= self.target
+    /// Returns true if a primary whose epoch has this rank must stride past the target.
+    pub(super) fn is_due(self, rank: EpochRank) -> bool {
+        self.joined_at < rank && rank <= self.target
     }
 }

@@ -1,31 +1,32 @@
 //! A primary's part in a network split: it makes the majority's history the surviving one, and serves nothing that
 //! a merge may change.
 //!
-//! Both sides may begin epochs, and the later epoch survives. So only the majority takes large steps:
+//! Both sides may begin epochs, and the later epoch survives. So only the majority takes large steps, whose
+//! sizes are in [`rank`](super::rank):
 //!
 //! * **A primary is contested** if a participant has gone missing, or the primary is in a minority. Its epochs count up
 //!   by one.
 //! * **It asks every member to adopt its config as a witness.** Its own view proves nothing, because a node that is
 //!   cut off loses its peers one by one. Once a majority of the voters has adopted the config, it takes a stride: it
-//!   skips at least [`STRIDE`] epochs, which no minority catches up with. Until then it commits only if it knows that
+//!   skips more epochs than a minority can catch up with. Until then it commits only if it knows that
 //!   it is in a minority: the two ends of a broken link each see a majority, and the witnesses choose one of them.
 //! * **A provisional majority takes short strides.** It is a minority that has been replaced. Its own splits then have
-//!   a winner, but all its strides together stay behind the [`LONG_STRIDE`] of the former majority, should that return.
-//! * **A side without an owner skips [`EMPTY_LEAD`] epochs**, far fewer than a stride. If it continues the partition
+//!   a winner, but all its strides together stay behind one long stride of the former majority, should that return.
+//! * **A side without an owner skips some epochs too**, but far fewer than a stride. If it continues the partition
 //!   empty, its writes are then later than all records of a minority, and override them or are added to them in the
 //!   merge.
 //! * **A node that learns of another side's stride does not take over without that side's owners**, because its epoch
 //!   would be the later one. The loss policy waits for another grace period, and for as long as the node is in a
 //!   minority.
-//! * **A new partition is contested too**, until all of several members have adopted it. It then skips
-//!   [`ESTABLISHED`] epochs, and so outranks a partition that a node creates later when it starts alone.
+//! * **A new partition is contested too**, until all of several members have adopted it. It is then
+//!   *established*, and outranks a partition that a node creates later when it starts alone.
 //! * **A primary whose cluster meets a younger one is contested**, and its stride begins above that cluster's epochs.
 //! * **A primary *holds* its operations** when a peer connects that may have writes of another side, until that peer
 //!   has reported its position and has been merged. That hold has a deadline, so that it fails no operation. A primary
 //!   whose replica is [to be replaced](super::merge) holds them until it steps down, without a deadline.
 //!
 //! With `require_majority` no side continues on its own authority. Every config needs all members as witnesses, and
-//! they must be a majority. Every takeover skips [`STRIDE`] epochs. Takeovers are then ordered like the terms of Raft:
+//! they must be a majority. Every takeover skips a short stride. Takeovers are then ordered like the terms of Raft:
 //! of two rival configs, the witnesses adopt only one.
 
 use std::time::Duration;
@@ -34,50 +35,32 @@ use super::merge::{holds_logs, replacing_peer};
 use super::message::{Config, ReplicaMessage, next_counter};
 use super::participants::Arrival;
 use super::primary::Leading;
+use super::rank::{Beginning, EpochRank, Stride};
 use super::stream::Phase;
-use super::{Context, INITIAL_COUNTER_LIMIT, Mutation, Participants, Replica, Role, initial_counter};
+use super::{Context, Mutation, Participants, Replica, Role};
 use crate::cache::error::CacheError;
-use crate::cache::version::Epoch;
 use crate::transport::Lane;
 use crate::types::Peer;
 
-/// The least number of epochs by which the majority gets ahead.
-pub(super) const STRIDE: u64 = 1 << 20;
-/// More epochs than the short strides of an hour skip. It leaves room for a hundred million strides.
-const LONG_STRIDE: u64 = 1 << 36;
-/// More epochs than a minority begins during one split.
-const EMPTY_LEAD: u64 = 1 << 12;
-/// The lead of an established partition over a node's initial counter: 570 years, if that counts microseconds.
-const ESTABLISHED: u64 = 1 << 54;
-
-/// Returns the counter after a stride from `counter`: a multiple of [`STRIDE`], one further for each epoch since the
-/// last multiple. A primary that is cut off just as it strides then stays far behind the successor, which begins later.
-fn after_stride(counter: u64, members: &Participants) -> u64 {
-    let short = (counter / STRIDE + counter % STRIDE + 1).saturating_mul(STRIDE);
+/// Returns the stride that this side takes once a majority of its voters has adopted the config.
+fn stride_of(members: &Participants) -> Stride {
     let is_long = members.all_take_long_strides && !members.side.is_provisional;
-    if is_long { short.saturating_add(LONG_STRIDE) } else { short }
+    if is_long { Stride::Long } else { Stride::Short }
 }
 
-/// Returns the epochs that a new partition skips. A lone starter may have met only a new member of the cluster, which
-/// knows no config to refuse it with, and may not have heard of the founder yet. It stays behind that cluster.
-fn established_lead(was_written_alone: bool, members: &Participants) -> u64 {
+fn beginning_of(was_written_alone: bool, members: &Participants) -> Beginning {
     match (members.side.misses_founder, was_written_alone) {
-        (true, _) => ESTABLISHED / 8 * 5,
-        (false, true) => ESTABLISHED / 4 * 3,
-        (false, false) => ESTABLISHED,
+        (true, _) => Beginning::WithoutFounder,
+        (false, true) => Beginning::AfterLoneWrites,
+        (false, false) => Beginning::Together,
     }
 }
 
-/// Returns `false` for an epoch of a partition that has only ever been on one node.
-pub(super) fn is_established(epoch: &Epoch) -> bool {
-    epoch.counter >= epoch.primary.incarnation.get() % INITIAL_COUNTER_LIMIT + ESTABLISHED / 2
-}
-
-/// Returns the counter that a takeover of `config` must exceed because no owner is on this side, or else zero.
-pub(super) fn ownerless_counter(config: &Config, ctx: Context<'_>) -> u64 {
+/// Returns the rank that a takeover of `config` must exceed, if no owner is on this side.
+pub(super) fn ownerless_rank(config: &Config, ctx: Context<'_>) -> Option<EpochRank> {
     let has_owner = config.owners.iter().any(|owner| ctx.members.live.contains(owner));
     let leads = !has_owner && ctx.members.all_support_splits && !ctx.rules.breaks(Mutation::EmptyStartBehind);
-    if leads { config.epoch.counter.saturating_add(EMPTY_LEAD) } else { 0 }
+    leads.then(|| EpochRank::of(&config.epoch).after_ownerless_takeover())
 }
 
 /// A replica's knowledge of the primaries on other sides of a split.
@@ -131,6 +114,21 @@ pub(super) struct Contest {
     pub(super) holds: bool,
 }
 
+/// Why a primary must get ahead in epochs.
+#[derive(Clone, Copy)]
+enum ContestReason {
+    /// Another side may continue the partition, or an earlier contest has not ended.
+    Rival,
+    /// The partition is not established, and other nodes are present.
+    NewPartition,
+    YoungerCluster,
+}
+
+/// Returns `true` if another side may continue a partition, and strides can decide between the sides.
+fn may_have_rivals(ctx: Context<'_>) -> bool {
+    ctx.members.all_support_splits && !ctx.config.require_majority
+}
+
 /// Fails with `NoQuorum` if the cache requires a majority and this node knows that it is outside it.
 pub(crate) fn check_majority(ctx: Context<'_>) -> Result<(), CacheError> {
     if ctx.config.require_majority
@@ -152,7 +150,7 @@ pub(super) fn may_begin_epochs(ctx: Context<'_>) -> bool {
 pub(super) fn may_succeed(config: Option<&Config>, ctx: Context<'_>) -> bool {
     let side = &ctx.members.side;
     let own = config.filter(|config| config.epoch.primary == *ctx.me);
-    let must_overtake = own.is_some_and(|config| side.overtaking.is_due(config.epoch.counter));
+    let must_overtake = own.is_some_and(|config| side.overtaking.is_due(EpochRank::of(&config.epoch)));
     may_begin_epochs(ctx) || (must_overtake && side.shortfall_in_cache_or_scope.is_none())
 }
 
@@ -240,21 +238,36 @@ impl Leading {
         returning(ctx).any(is_awaited)
     }
 
-    /// Returns `true` once the partition has skipped the [`ESTABLISHED`] epochs that follow its adoption by all
-    /// members.
+    /// Returns `true` once the partition has skipped the epochs that follow its adoption by all members.
     fn is_established(&self, ctx: Context<'_>) -> bool {
-        is_established(&self.config.epoch) || ctx.rules.breaks(Mutation::MinorityOutranks)
+        EpochRank::is_established(&self.config.epoch) || ctx.rules.breaks(Mutation::MinorityOutranks)
     }
 
     /// Records that another node may be continuing the partition.
     pub(super) fn contest(&mut self, ctx: Context<'_>) {
-        self.contest.open |= ctx.members.all_support_splits && !ctx.config.require_majority;
+        self.contest.open |= may_have_rivals(ctx);
+    }
+
+    /// Returns the first reason why this primary is contested. `has_new_rival` is true if a node has just gone missing.
+    fn reason_to_contest(&self, has_new_rival: bool, ctx: Context<'_>) -> Option<ContestReason> {
+        let members = ctx.members;
+        let is_split = has_new_rival || members.side.shortfall_in_cache.is_some();
+        let has_peers = members.live.len() > 1 || !members.up.is_empty();
+        let must_overtake = members.side.overtaking.is_due(EpochRank::of(&self.config.epoch));
+        if self.contest.open || (is_split && may_have_rivals(ctx)) {
+            Some(ContestReason::Rival)
+        } else if has_peers && !self.is_established(ctx) {
+            Some(ContestReason::NewPartition)
+        } else if must_overtake && members.all_support_splits {
+            Some(ContestReason::YoungerCluster)
+        } else {
+            None
+        }
     }
 }
 
 impl Replica {
-    /// Marks the primary as contested if a participant has gone missing, this side is a minority, or the partition is
-    /// new and other nodes are present.
+    /// Marks the primary as contested if there is a [reason](ContestReason) for that.
     pub(super) fn update_contest(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         let members = ctx.members;
@@ -267,21 +280,17 @@ impl Replica {
         if ctx.rules.breaks(Mutation::OnlyOwnersRival) {
             has_rival = false;
         }
-        if has_rival || members.side.shortfall_in_cache.is_some() {
-            leading.contest(ctx);
-        }
         if !sees_majority(ctx) {
             leading.contest.minority_counter = Some(leading.config.epoch.counter);
         }
-        // Only a config that is adopted after the absence shows which members are still connected.
-        leading.renew |= has_rival && leading.contest.open;
-        let has_company = members.live.len() > 1 || !members.up.is_empty();
-        leading.contest.open |= has_company && !leading.is_established(ctx);
-        let must_overtake =
-            members.all_support_splits && members.side.overtaking.is_due(leading.config.epoch.counter);
-        leading.renew |= must_overtake && !leading.contest.open;
-        leading.contest.open |= must_overtake;
-        leading.contest.open &= members.all_support_splits;
+        let reason = leading.reason_to_contest(has_rival, ctx);
+        // Only a config that is adopted after the absence or the meeting shows which members are still connected.
+        leading.renew |= match reason {
+            Some(ContestReason::Rival) => has_rival,
+            Some(ContestReason::YoungerCluster) => true,
+            Some(ContestReason::NewPartition) | None => false,
+        };
+        leading.contest.open = reason.is_some() && members.all_support_splits;
     }
 
     /// Ends the contest with a much later epoch, once enough members have adopted the current one. Returns `true` if
@@ -296,36 +305,36 @@ impl Replica {
         if leading.awaits_merge(&self.wanted, ctx) {
             return false;
         }
-        let mut counter = leading.config.epoch.counter;
+        let mut rank = EpochRank::of(&leading.config.epoch);
         // A witness from the time in the minority may since have met another side, and follow its later epoch.
-        if leading.contest.minority_counter == Some(counter) && !ctx.rules.breaks(Mutation::GrowthUntold) {
+        let was_minority = leading.contest.minority_counter == Some(leading.config.epoch.counter);
+        if was_minority && !ctx.rules.breaks(Mutation::GrowthUntold) {
             leading.renew = true;
             return true;
         }
         let overtaking = ctx.members.side.overtaking;
-        if overtaking.is_due(counter) {
-            counter = overtaking.target + counter % STRIDE;
+        if overtaking.is_due(rank) {
+            rank = rank.moved_to(overtaking.target);
         }
         let live = &ctx.members.live;
-        let counter = if ctx.rules.breaks(Mutation::MinorityOutranks) {
-            counter
-        } else if leading.is_established(ctx) && ctx.rules.breaks(Mutation::EqualStrides) {
-            counter.saturating_add(STRIDE)
-        } else if leading.is_established(ctx) {
-            after_stride(counter, ctx.members)
+        let mut next = if leading.is_established(ctx) {
+            rank.after_stride(stride_of(ctx.members))
         } else if ctx.members.side.shortfall_in_cache_or_scope.is_none()
             && live.len() > 1
             && live.iter().all(|peer| leading.is_adopted_by(peer, ctx))
         {
             let was_written_alone = self.store.applied().is_some() && leading.config.owners.len() == 1;
-            let lead = established_lead(was_written_alone, ctx.members);
-            // Strides rank the sides by their epochs since the last multiple, so no side may pass the next one early.
-            (initial_counter(ctx) / STRIDE + 1).saturating_mul(STRIDE).saturating_add(lead)
+            ctx.initial_rank().established(beginning_of(was_written_alone, ctx.members))
         } else {
             return false;
         };
+        if ctx.rules.breaks(Mutation::MinorityOutranks) {
+            next = rank;
+        } else if ctx.rules.breaks(Mutation::EqualStrides) && leading.is_established(ctx) {
+            next = rank.after_majority_takeover();
+        }
         let owners = leading.config.owners.clone();
-        let began = self.begin_next_epoch(next_counter(counter), owners.clone(), vec![owners]);
+        let began = self.begin_next_epoch(next_counter(next.counter()), owners.clone(), vec![owners]);
         // The witnesses get the new config too, so that they reject the other side's.
         self.update_streams(ctx);
         if let Role::Leading(leading) = &mut self.role {
@@ -357,14 +366,15 @@ impl Replica {
     /// was a message.
     pub(super) fn follow_strides(&mut self, before: Option<u64>, from: Option<&Peer>, ctx: Context<'_>) {
         let Some(config) = self.config() else { return };
-        let Epoch { counter, primary, .. } = &config.epoch;
+        let rank = EpochRank::of(&config.epoch);
+        let primary = &config.epoch.primary;
         let is_confirmed_by_primary = ctx.members.confirmed
             && ctx.members.live.contains(primary)
             && from.is_none_or(|sender| sender == primary);
         // A primary names only members as owners. A witness may be a returning peer that it still counts as missing.
         if config.owners.contains(ctx.me) || is_confirmed_by_primary {
             self.rivals.outranked_at = None;
-        } else if before.is_some_and(|before| counter.saturating_sub(before) > STRIDE / 2) {
+        } else if before.is_some_and(|before| rank.has_stride_since(EpochRank::from_counter(before))) {
             self.rivals.outranked_at = Some(ctx.now);
         }
     }
@@ -386,14 +396,14 @@ impl Replica {
         matches!(&self.role, Role::Leading(leading) if !leading.effective)
     }
 
-    /// Returns the epoch counter of the newest config, if that is known to be effective.
-    pub(crate) fn effective_counter(&self) -> Option<u64> {
-        self.known.as_ref().filter(|known| known.effective).map(|known| known.config.epoch.counter)
+    /// Returns the rank of the newest config, if that is known to be effective.
+    pub(crate) fn effective_rank(&self) -> Option<EpochRank> {
+        self.known.as_ref().filter(|known| known.effective).map(|known| EpochRank::of(&known.config.epoch))
     }
 
-    /// Returns the highest epoch counter that the partition has, or will have once it is established.
-    pub(crate) fn counter_ceiling(&self, ctx: Context<'_>) -> u64 {
-        self.highest_counter.max(initial_counter(ctx).saturating_add(ESTABLISHED))
+    /// Returns the highest rank that the partition has, or will have once it is established.
+    pub(crate) fn rank_ceiling(&self, ctx: Context<'_>) -> EpochRank {
+        EpochRank::from_counter(self.highest_counter).max(ctx.initial_rank().once_established())
     }
 
     /// Returns the newest config, and whether it is effective. Returns `None` if there is none, or if this node is

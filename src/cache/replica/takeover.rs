@@ -47,7 +47,8 @@ use super::candidacy::Nomination;
 use super::message::{Config, ReplicaMessage, Report, next_counter};
 use super::outputs::Stall;
 use super::quorum::{is_prefix, quorum};
-use super::split::{STRIDE, may_succeed, ownerless_counter};
+use super::rank::EpochRank;
+use super::split::{may_succeed, ownerless_rank};
 use super::{CacheEvent, Context, KnownConfig, Mutation, Replica, Role};
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
@@ -277,14 +278,18 @@ impl Replica {
     /// Starts an inquiry for an epoch above all that this node has seen, and promises that epoch itself.
     fn start_inquiry(&mut self, ctx: Context<'_>) {
         let promised = self.promised.as_ref().map_or(0, |promised| promised.counter);
-        // The primary may be behind a broken link, and begin its next epoch without an inquiry. That epoch must rank
-        // below this attempt.
-        let lead = if ctx.config.require_majority { STRIDE } else { 1 };
-        let skips = self.known.is_some() && !ctx.rules.breaks(Mutation::TakeoverTies);
-        let skipped = if skips { lead } else { 0 };
-        let least = self.config().map_or(0, |config| ownerless_counter(config, ctx));
-        let highest = self.highest_counter.max(promised).saturating_add(skipped).max(least);
-        let Some(counter) = next_counter(highest) else {
+        let mut highest = EpochRank::from_counter(self.highest_counter.max(promised));
+        if self.known.is_some() && !ctx.rules.breaks(Mutation::TakeoverTies) {
+            highest = if ctx.config.require_majority {
+                highest.after_majority_takeover()
+            } else {
+                highest.after_takeover()
+            };
+        }
+        if let Some(least) = self.config().and_then(|config| ownerless_rank(config, ctx)) {
+            highest = highest.max(least);
+        }
+        let Some(counter) = next_counter(highest.counter()) else {
             return;
         };
         let attempt = Epoch::new(counter, ctx.me.clone());

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
-use crate::majority::{Ballot, Departures, Fate, Observation, StableView, Voting};
+use crate::majority::{Ballot, Departures, Fate, Observation, StableView, Term, Voting};
 use crate::types::{Incarnation, NodeId, Peer};
 
 pub(super) const GRACE: Duration = Duration::from_secs(25);
@@ -255,7 +255,7 @@ impl Model {
                 steps.push(Step::Commit(at));
             }
             let is_due = node.stable.poll_timeout().is_some_and(|due| due <= self.now);
-            if is_due || (!node.has_met && node.stable.voters.term() > 0) {
+            if is_due || (!node.has_met && node.stable.voters.term() > Term::ALONE) {
                 steps.push(Step::Observe(at));
             }
             if node.draining.contains(&node.peer) && node.stable.seen.is_agreed && !node.stable.delays_drain()
@@ -320,7 +320,7 @@ impl Model {
 
     /// Gives a node its observation, and sends its messages.
     fn observe(&mut self, at: usize) {
-        self.nodes[at].has_met |= self.nodes[at].stable.voters.term() > 0;
+        self.nodes[at].has_met |= self.nodes[at].stable.voters.term() > Term::ALONE;
         let node = &self.nodes[at];
         let view: BTreeSet<Peer> =
             node.view.iter().chain([&at]).map(|place| self.nodes[*place].peer.clone()).collect();

@@ -1,19 +1,16 @@
 //! Chooses the state with which a claimant continues a partition, from the reports of all members.
 //!
-//! A grant's [branch](super::branch) ranks its line of owners.
+//! A grant's [branch](crate::owners::branch) ranks its line of owners.
 
 use std::cmp::Reverse;
-use std::time::Duration;
 
-use super::branch::{Takeover, began_apart, is_outranked};
+use super::ranking::Ranking;
 use crate::owners::ServiceConfig;
+use crate::owners::branch::Branch;
 use crate::owners::name::Flavor;
 use crate::owners::rules::Mutation;
 use crate::owners::wire::{Grant, Kind, Report};
-use crate::types::{NodeId, Peer};
-
-/// The time in which the reports of a node's new members arrive.
-pub(super) const MEETING_TIME: Duration = Duration::from_secs(3);
+use crate::types::Peer;
 
 /// The result of a claim that every member has supported.
 #[derive(Debug)]
@@ -24,35 +21,6 @@ pub(crate) struct Choice {
     pub(crate) source: Option<Grant>,
     /// The grants of the states that have lost, the best first.
     pub(crate) rivals: Vec<Grant>,
-}
-
-/// The events on the claimant's node that determine the branches of its grants.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Past {
-    /// The branch of the lines that this node begins, if it missed no node at its start. Otherwise a line's first
-    /// token is its branch, which ranks it behind all that exist.
-    pub(super) first_branch: Option<u64>,
-    /// The clock reading at which this node's side began to take over as a minority, or zero once that is complete.
-    pub(super) forked_at: u64,
-    /// The time at which this node had its first member.
-    pub(super) alone_until: Option<Duration>,
-    /// The clock reading at that time. A later grant may continue another node's line.
-    pub(super) joined_at: u64,
-}
-
-impl Past {
-    /// Returns `true` if the node `me` has only been alone so far, whereas the sender of `reports` knows a third owner.
-    pub(super) fn meets_cluster_alone(
-        &self,
-        me: &Peer,
-        from: &NodeId,
-        reports: &[(u32, Report)],
-        now: Duration,
-    ) -> bool {
-        let was_alone = self.alone_until.is_none_or(|until| now < until.saturating_add(MEETING_TIME));
-        let mut grants = reports.iter().filter_map(|(_, report)| report.latest.as_ref());
-        was_alone && grants.any(|grant| grant.owner != *me && grant.owner.node != *from)
-    }
 }
 
 /// The reports on one partition from the claimant and all its members.
@@ -69,7 +37,13 @@ impl Reports {
     }
 
     /// Returns the grant with `token` for the claimant `owner`, and the state that the claimant inherits.
-    pub(super) fn choose(&self, owner: Peer, token: u64, past: Past, config: &ServiceConfig) -> Choice {
+    pub(super) fn choose(
+        &self,
+        owner: Peer,
+        token: u64,
+        ranking: &Ranking,
+        config: &ServiceConfig,
+    ) -> Choice {
         let latest = self.latest();
         let best = best_of(self.states());
         let best_grant = best.map(|(grant, _)| grant);
@@ -94,20 +68,7 @@ impl Reports {
             Some(grant) if is_intact && kind != Kind::Lost => grant.origin,
             Some(_) | None => token,
         };
-        let is_fork = latest.is_some_and(|latest| latest.token < past.forked_at);
-        let branch = match (best_grant, latest) {
-            (Some(best), _) if is_fork => Takeover::Minority.shift(best.branch),
-            (Some(best), _) => match self.taken_over(best) {
-                Some(missing) => Takeover::Majority.shift(missing.branch),
-                None => best.branch,
-            },
-            (None, Some(latest)) if is_fork => {
-                let before_fork = self.reports_of(latest).min().unwrap_or(latest);
-                Takeover::EmptyMinority.shift(before_fork.branch)
-            }
-            (None, Some(latest)) => Takeover::Majority.shift(latest.branch),
-            (None, None) => past.first_branch.unwrap_or(token),
-        };
+        let branch = self.next_branch(best_grant, token, ranking);
         let source = match kind {
             Kind::HandedOver | Kind::Partial => continued.map(|(grant, _)| grant.clone()),
             Kind::First | Kind::Lost => None,
@@ -118,8 +79,28 @@ impl Reports {
         Choice { grant: Grant { token, branch, origin, owner }, kind, source, rivals }
     }
 
+    /// Returns the branch of the grant with `token`. `best` is the grant of the best state that a node has.
+    fn next_branch(&self, best: Option<&Grant>, token: u64, ranking: &Ranking) -> Branch {
+        let latest = self.latest();
+        let is_minority = latest.is_some_and(|latest| ranking.takes_over_as_minority(latest));
+        match (best, latest) {
+            (Some(best), _) if is_minority => best.branch.after_minority(),
+            (Some(best), _) => match self.taken_over(best) {
+                Some(missing) => missing.branch.after_empty_majority(),
+                None => best.branch,
+            },
+            (None, Some(latest)) if is_minority => {
+                // Some members report the grant with this takeover's rank already, which must count only once.
+                let before_fork = self.reports_of(latest).min().unwrap_or(latest);
+                before_fork.branch.after_empty_minority()
+            }
+            (None, Some(latest)) => latest.branch.after_empty_majority(),
+            (None, None) => ranking.first_branch(token),
+        }
+    }
+
     fn grants(&self) -> impl Iterator<Item = &Grant> {
-        self.0.iter().filter_map(|report| report.latest.as_ref())
+        self.0.iter().filter_map(|report| report.grant.as_ref())
     }
 
     /// Returns `grant` as each node has reported it. A minority that has replaced its owner gives it a worse rank.
@@ -154,8 +135,8 @@ impl Reports {
         let latest = self.latest()?;
         let missing = self
             .grants()
-            .filter(|grant| *grant == latest || began_apart(grant.branch, latest.branch))
-            .filter(|grant| is_outranked(best.branch, grant.branch))
+            .filter(|grant| *grant == latest || grant.branch.is_unrelated_to(latest.branch))
+            .filter(|grant| best.branch.is_outranked_by(grant.branch))
             .filter(|grant| self.states().all(|(kept, _)| kept.token != grant.token))
             .min_by_key(|grant| grant.branch)?;
         self.reports_of(missing).max()
@@ -175,9 +156,9 @@ fn best_of<'a>(states: impl Iterator<Item = &'a (Grant, Kind)>) -> Option<&'a (G
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Incarnation;
+    use crate::types::{Incarnation, NodeId};
 
-    const BRANCH: u64 = 1_000_000;
+    const BRANCH: Branch = Branch::begun_at(1_000_000);
 
     fn peer(name: &str) -> Peer {
         Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
@@ -186,17 +167,18 @@ mod tests {
     // Catches: a minority of several nodes that ranks behind one of a single node.
     #[test]
     fn a_minoritys_takeover_counts_once_whichever_node_claims() {
-        let forked = Takeover::EmptyMinority.shift(BRANCH);
+        let forked = BRANCH.after_empty_minority();
         let report = |branch| {
-            let grant = Grant { token: 2_000_000, branch, origin: BRANCH, owner: peer("missing") };
-            Report { latest: Some(grant), kept: None }
+            let grant = Grant { token: 2_000_000, branch, origin: 1_000_000, owner: peer("missing") };
+            Report { grant: Some(grant), kept: None }
         };
         let reports = Reports::new(vec![report(forked), report(BRANCH)]);
-        let branch_after = |forked_at| {
-            let past = Past { forked_at, ..Past::default() };
-            reports.choose(peer("claimant"), 4_000_000, past, &ServiceConfig::new("service")).grant.branch
+        let branch_after = |ranking: &Ranking| {
+            reports.choose(peer("claimant"), 4_000_000, ranking, &ServiceConfig::new("service")).grant.branch
         };
-        assert_eq!(branch_after(3_000_000), forked);
-        assert!(is_outranked(branch_after(0), BRANCH));
+        let mut ranking = Ranking::default();
+        assert!(branch_after(&ranking).is_outranked_by(BRANCH));
+        ranking.handle_minority_takeover(None, 3_000_000);
+        assert_eq!(branch_after(&ranking), forked);
     }
 }

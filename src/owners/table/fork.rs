@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::branch::Takeover;
 use super::{Facts, track_since};
 use crate::majority::Voters;
+use crate::owners::branch::Branch;
 use crate::owners::wire::Grant;
 use crate::types::Peer;
 
@@ -16,7 +16,7 @@ use crate::types::Peer;
 pub(super) struct Fork {
     voters: Voters,
     /// The branch of each partition before the takeover, or a lower one that a new member has reported.
-    branches: BTreeMap<u32, u64>,
+    branches: BTreeMap<u32, Branch>,
     /// The nodes that this side has taken over from, and that have not returned.
     replaced: BTreeSet<Peer>,
     majority_since: Option<Duration>,
@@ -25,7 +25,7 @@ pub(super) struct Fork {
 }
 
 impl Fork {
-    pub(super) fn new(voters: Voters, branches: BTreeMap<u32, u64>, replaced: BTreeSet<Peer>) -> Self {
+    pub(super) fn new(voters: Voters, branches: BTreeMap<u32, Branch>, replaced: BTreeSet<Peer>) -> Self {
         Self { voters, branches, replaced, majority_since: None, has_lost_member: false }
     }
 
@@ -33,12 +33,12 @@ impl Fork {
     /// claimant from another cluster cannot know that, and would take over from that owner as the majority.
     pub(super) fn rank(&self, grant: &mut Grant) {
         if !self.is_ending() && self.replaced.contains(&grant.owner) {
-            grant.branch = Takeover::EmptyMinority.shift(grant.branch);
+            grant.branch = grant.branch.after_empty_minority();
         }
     }
 
     /// Returns `true` if the partition's line with `branch` stems from this takeover, or from another minority's.
-    pub(super) fn has_begun(&self, partition: u32, branch: u64) -> bool {
+    pub(super) fn has_begun(&self, partition: u32, branch: Branch) -> bool {
         !self.has_lost_member && self.branches.get(&partition).is_none_or(|before| *before < branch)
     }
 
@@ -46,7 +46,7 @@ impl Fork {
         self.majority_since.is_some()
     }
 
-    pub(super) fn into_branches(self) -> BTreeMap<u32, u64> {
+    pub(super) fn into_branches(self) -> BTreeMap<u32, Branch> {
         self.branches
     }
 
@@ -55,7 +55,7 @@ impl Fork {
         self.majority_since.is_some_and(|since| since.saturating_add(delay) <= now)
     }
 
-    pub(super) fn handle_branch(&mut self, partition: u32, branch: u64) {
+    pub(super) fn handle_branch(&mut self, partition: u32, branch: Branch) {
         if let Some(lowest) = self.branches.get_mut(&partition) {
             *lowest = branch.min(*lowest);
         }
@@ -79,7 +79,7 @@ mod tests {
     use crate::owners::wire::Link;
     use crate::tests::golden::peer;
 
-    const BRANCH: u64 = 1_000_000;
+    const BRANCH: Branch = Branch::begun_at(1_000_000);
     const OTHERS: [&str; 4] = ["b", "c", "d", "e"];
 
     /// Returns the fork of `a`, which has taken over alone from the other four voters.
@@ -104,8 +104,8 @@ mod tests {
         fork.handle_facts(&peer("a"), &Facts::default(), &facts, Duration::ZERO);
     }
 
-    fn reported_branch(fork: &Fork, owner: &str) -> u64 {
-        let mut grant = Grant { token: 2_000_000, branch: BRANCH, origin: BRANCH, owner: peer(owner) };
+    fn reported_branch(fork: &Fork, owner: &str) -> Branch {
+        let mut grant = Grant { token: 2_000_000, branch: BRANCH, origin: 1_000_000, owner: peer(owner) };
         fork.rank(&mut grant);
         grant.branch
     }
@@ -115,7 +115,7 @@ mod tests {
     fn a_minority_ranks_only_the_grants_of_the_owners_that_it_still_replaces() {
         let mut fork = fork();
         meet(&mut fork, &["b", "x", "y"]);
-        assert_eq!(reported_branch(&fork, "e"), Takeover::EmptyMinority.shift(BRANCH));
+        assert_eq!(reported_branch(&fork, "e"), BRANCH.after_empty_minority());
         assert_eq!(reported_branch(&fork, "b"), BRANCH);
         assert_eq!(reported_branch(&fork, "x"), BRANCH);
     }
@@ -127,6 +127,6 @@ mod tests {
         meet(&mut fork, &["b", "c"]);
         assert_eq!(reported_branch(&fork, "e"), BRANCH);
         meet(&mut fork, &["b"]);
-        assert_eq!(reported_branch(&fork, "e"), Takeover::EmptyMinority.shift(BRANCH));
+        assert_eq!(reported_branch(&fork, "e"), BRANCH.after_empty_minority());
     }
 }

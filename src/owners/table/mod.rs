@@ -25,7 +25,7 @@
 //!   members, and have outwaited the [lease](super::lease) of every other node. That node has then released.
 //! * A node that knows of no owner claims nothing while its scope misses nodes, because these may be the majority.
 //! * A released state is dropped only for a later grant whose claim has asked this node, so that its owner has the
-//!   state or has ruled it out by its [branch]. Leaving actors go only to such an owner.
+//!   state or has ruled it out by its [`Branch`]. Leaving actors go only to such an owner.
 //! * A state that has lost changes gets a new origin, so that a [receipt](super::receipt) shows the loss.
 //! * An owner that may not know of the actors which are still stopping on a node gets no support from that node.
 //! * Tokens come from a hybrid logical clock, which every report and grant advances.
@@ -33,10 +33,11 @@
 //! A paused node and a minority's takeover break the second rule. Members therefore exchange reports on each new
 //! connection. An owner that learns of a rival's later grant releases, and the next claim chooses between the states.
 
-mod branch;
 mod choice;
 mod clock;
 mod fork;
+mod leaving_actors;
+mod ranking;
 mod returns;
 mod slot;
 
@@ -46,22 +47,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::branch::Branch;
 use super::lease::{Granted, Terms};
 use super::name::Flavor;
 use super::placement::Share;
 use super::roster::MemberRoutes;
 use super::rules::Mutation;
-use super::wire::{Answer, Grant, REPORTS_PER_MESSAGE, Report};
+use super::wire::{Answer, Grant, Kind, REPORTS_PER_MESSAGE, Report};
 use super::{Acquired, Inherited, ServiceConfig};
 use crate::cache::PartitionId;
 use crate::majority::Voters;
 use crate::types::{NodeId, Peer};
 
-use choice::{Choice, Past, Reports};
+use choice::{Choice, Reports};
 use clock::HybridClock;
 use fork::Fork;
+use leaving_actors::LeavingActors;
+use ranking::Ranking;
 use returns::Returns;
-use slot::{Handed, Slot};
+use slot::{Handed, Recipient, Slot};
 
 /// The table's input: the service's members and this node's standing among them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -157,13 +161,11 @@ pub(crate) struct Table {
     /// The time since which this node has known its view, so that only missing nodes can hide an owner from it.
     knows_view_since: Option<Duration>,
     minority_since: Option<Duration>,
-    past: Past,
-    fork: Option<Fork>,
-    /// True once this node has been on a side without a fork. Until then, a member's fork counts as its own.
-    has_been_unforked: bool,
+    ranking: Ranking,
     returns: Returns,
     clock: HybridClock,
     slots: BTreeMap<u32, Slot>,
+    leaving_actors: LeavingActors,
 }
 
 /// Updates the time since which a condition has held without a break.
@@ -192,15 +194,22 @@ impl Table {
             has_met: false,
             knows_view_since: None,
             minority_since: None,
-            past: Past::default(),
-            fork: None,
-            has_been_unforked: false,
+            ranking: Ranking::default(),
+            leaving_actors: LeavingActors::default(),
             returns: Returns::default(),
         }
     }
 
     pub(super) fn facts(&self) -> &Facts {
         &self.facts
+    }
+
+    pub(super) fn leaving_actors(&self) -> &LeavingActors {
+        &self.leaving_actors
+    }
+
+    pub(super) fn leaving_actors_mut(&mut self) -> &mut LeavingActors {
+        &mut self.leaving_actors
     }
 
     /// Returns `true` once this node has met an owner, or has ruled out that there is one.
@@ -211,35 +220,35 @@ impl Table {
     /// Returns `true` if this node owns the partition through a minority's takeover, and its side has not been the
     /// majority since.
     pub(super) fn runs_as_minority(&self, partition: u32) -> bool {
-        let Some(fork) = &self.fork else { return self.facts.has_forked_member && !self.has_been_unforked };
-        let grant = self.slots.get(&partition).and_then(Slot::owned_grant);
-        grant.is_some_and(|grant| fork.has_begun(partition, grant.branch))
+        let owned = self.slots.get(&partition).and_then(Slot::owned_grant);
+        self.ranking.runs_as_minority(partition, owned, &self.facts)
     }
 
     /// Returns `true` while any partition's line stems from a fork in which this node took part.
     pub(super) fn is_forked(&self) -> bool {
-        let Some(fork) = &self.fork else { return false };
-        self.branches().any(|(partition, branch)| fork.has_begun(partition, branch))
+        self.ranking
+            .fork()
+            .is_some_and(|fork| self.branches().any(|(partition, branch)| fork.has_begun(partition, branch)))
     }
 
     /// Returns the branch of each partition's latest grant.
-    fn branches(&self) -> impl Iterator<Item = (u32, u64)> {
+    fn branches(&self) -> impl Iterator<Item = (u32, Branch)> {
         self.slots.iter().filter_map(|(partition, slot)| Some((*partition, slot.latest()?.branch)))
     }
 
     /// Returns the node that must promote the partition from the branch `before`, while this side is the majority.
-    pub(super) fn promoter(&self, partition: u32, before: u64) -> Option<Peer> {
+    pub(super) fn promoter(&self, partition: u32, before: Branch) -> Option<Peer> {
         let latest = self.slots.get(&partition)?.latest()?;
         // The line that succeeds a missing owner's is not known yet.
         let may_be_outranked =
-            self.facts.missing.contains(&latest.owner) || branch::is_outranked(latest.branch, before);
+            self.facts.missing.contains(&latest.owner) || latest.branch.is_outranked_by(before);
         let is_due = may_be_outranked && !self.facts.minority;
         is_due.then(|| latest.owner.clone())
     }
 
     /// Returns `true` if time alone changes no decision, apart from the end of the lease.
     pub(super) fn is_idle(&self) -> bool {
-        self.is_at_rest() && !self.fork.as_ref().is_some_and(Fork::is_ending)
+        self.is_at_rest() && !self.ranking.fork().is_some_and(Fork::is_ending)
     }
 
     /// Returns the reading of the hybrid logical clock from which tokens are taken.
@@ -263,7 +272,17 @@ impl Table {
     /// Returns a report for `member` on each partition of which this node knows a grant.
     pub(super) fn reports(&self, member: &Peer) -> Vec<(u32, Report)> {
         let known = self.slots.iter().filter(|(_, slot)| slot.latest().is_some());
-        known.map(|(partition, slot)| (*partition, slot.introduction(member))).collect()
+        let mut reports = Vec::new();
+        for (partition, slot) in known {
+            let mut report = slot.report(Recipient::NewMember(member));
+            // Leaving actors count as a state, so that an owner who has acquired without this node claims again, and
+            // then gets them.
+            if report.kept.is_none() && self.leaving_actors.includes(*partition) {
+                report.kept = slot.last_announced().map(|grant| (grant.clone(), Kind::HandedOver));
+            }
+            reports.push((*partition, report));
+        }
+        reports
     }
 
     /// Returns the bytes of the released state with this token.
@@ -287,14 +306,14 @@ impl Table {
     pub(super) fn has_parked(&self) -> bool {
         let mut parked = self.slots.values().filter_map(Slot::parked_bytes);
         let is_data = |bytes: &Bytes| self.config.name.flavor == Flavor::Partitions && !bytes.is_empty();
-        self.has_any_leaving() || parked.any(|bytes| self.facts.has_taker || is_data(bytes))
+        !self.leaving_actors.is_empty() || parked.any(|bytes| self.facts.has_taker || is_data(bytes))
     }
 
     /// Returns the owner to ask for a receipt, and the handed-over states that it must cover. Returns `None` if none is
     /// awaited, or while states of the partition have yet to leave this node.
     pub(super) fn awaited_receipt(&self, partition: u32) -> Option<(Peer, Handed)> {
         let slot = self.slots.get(&partition)?;
-        if slot.has_leaving() {
+        if self.leaving_actors.includes(partition) {
             return None;
         }
         let handed = slot.handed()?;
@@ -317,31 +336,16 @@ impl Table {
         Some(grant.origin)
     }
 
-    /// Returns `true` while the state of any actor has yet to reach a later owner.
-    pub(super) fn has_any_leaving(&self) -> bool {
-        self.slots.values().any(Slot::has_leaving)
-    }
-
-    /// Returns `true` while the state of an actor of the partition has yet to reach a later owner.
-    pub(super) fn has_leaving(&self, partition: u32) -> bool {
-        self.slots.get(&partition).is_some_and(Slot::has_leaving)
-    }
-
-    /// Returns `true` while an actor of a released partition still runs.
-    pub(super) fn has_stopping(&self) -> bool {
-        self.slots.values().any(Slot::has_stopping)
-    }
-
     /// Returns `true` while this node owns a partition that should move, or an actor of a released one still runs.
     pub(super) fn is_handing_over(&self) -> bool {
         let mut owned = self.slots.iter().filter(|(_, slot)| slot.owned_grant().is_some());
-        self.has_stopping() || owned.any(|(partition, _)| !self.is_wanted(*partition))
+        self.leaving_actors.has_stopping() || owned.any(|(partition, _)| !self.is_wanted(*partition))
     }
 
     /// Returns `true` if the partition's next owner must wait until its actors here have all stopped.
     pub(crate) fn blocks_successor(&self, partition: u32) -> bool {
         let Some(slot) = self.slots.get(&partition) else { return false };
-        slot.announced().is_some_and(|grant| slot.has_unlisted_actors(grant))
+        slot.announced().is_some_and(|grant| self.leaving_actors.has_unlisted(partition, grant))
     }
 
     /// Returns the grant whose owner gets the actors of the ownership with `token`, once there is one.
@@ -504,26 +508,21 @@ impl Table {
 impl Table {
     /// Handles the current facts, also if only the time has changed. Returns `true` if a decision may have changed.
     pub(super) fn handle_facts(&mut self, facts: Facts, now: Duration) -> bool {
-        // A takeover is complete once this node owns its share. Any later one is that of a majority.
         if self.is_at_rest() {
-            self.past.forked_at = 0;
+            self.ranking.handle_share_owned();
         }
-        if let Some(fork) = &mut self.fork {
-            fork.handle_facts(&self.me, &self.facts, &facts, now);
-        }
+        self.ranking.handle_facts(&self.me, &self.facts, &facts, self.clock.read(now), now);
         if self.facts.minority && !facts.minority {
             self.handle_majority(&facts, now);
         }
         track_since(&mut self.minority_since, facts.minority, now);
-        if !facts.members.is_empty() && self.past.alone_until.is_none() {
-            self.past.alone_until = Some(now);
-            self.past.joined_at = self.clock(now);
-        }
         self.granted.handle_peers(facts.members.keys(), &facts.missing, now);
         self.update_has_met(&facts, now);
 
         let eligible = self.has_met && facts.complete && facts.may_own() && self.granted.have_ended(now);
-        self.has_been_unforked |= eligible && !facts.members.is_empty() && !facts.has_forked_member;
+        if eligible {
+            self.ranking.handle_eligible(&facts);
+        }
         if eligible == self.eligible && facts == self.facts {
             return false;
         }
@@ -552,29 +551,29 @@ impl Table {
         let has_ended = |peer: &Peer| !facts.missing.contains(peer) && !facts.members.contains_key(peer);
         let may_have_taken_over = self.time_to_release().is_some_and(|time| time.end <= now);
         if has_given_up || (may_have_taken_over && self.facts.absent().any(has_ended)) {
-            self.past.forked_at = self.clock(now);
             for slot in self.slots.values_mut() {
                 slot.fork();
             }
             let branches = self.branches().collect();
             let replaced = self.facts.missing.iter().filter(|peer| !facts.members.contains_key(peer));
             let voters = self.facts.outvoted_by.clone();
-            self.fork = voters.map(|voters| Fork::new(voters, branches, replaced.cloned().collect()));
+            let fork = voters.map(|voters| Fork::new(voters, branches, replaced.cloned().collect()));
+            self.ranking.handle_minority_takeover(fork, self.clock.read(now));
         }
     }
 
     /// Returns the partitions to [promote](Slot::promote), with their former branches, once a minority's side has become
     /// the majority.
-    pub(super) fn poll_promotions(&mut self, now: Duration) -> BTreeMap<u32, u64> {
+    pub(super) fn poll_promotions(&mut self, now: Duration) -> BTreeMap<u32, Branch> {
         let delay = Terms::of(&self.config).promise();
-        match self.fork.take_if(|fork| fork.has_ended(delay, now)) {
-            Some(fork) if !self.facts.missing.is_empty() => fork.into_branches(),
+        match self.ranking.poll_fork_end(delay, now) {
+            Some(branches) if !self.facts.missing.is_empty() => branches,
             Some(_) | None => BTreeMap::new(),
         }
     }
 
     /// See [`Slot::promote`].
-    pub(super) fn handle_promotion(&mut self, partition: u32, before: u64) -> Answer {
+    pub(super) fn handle_promotion(&mut self, partition: u32, before: Branch) -> Answer {
         self.slots.get_mut(&partition).map_or(Answer::Refused, |slot| slot.promote(before))
     }
 
@@ -589,7 +588,7 @@ impl Table {
         let knows_owner = self.slots.values().any(|slot| slot.latest().is_some());
         let sees_all_nodes = knows_view && !facts.misses_nodes;
         if (knows_owner || knows_view) && !facts.misses_nodes {
-            self.past.first_branch = Some(self.me.incarnation.get());
+            self.ranking.handle_full_start(&self.me);
         }
         self.has_met = knows_owner || sees_all_nodes || self.has_grace_expired(self.knows_view_since, now);
     }
@@ -638,10 +637,10 @@ impl Table {
             slot.request_release();
         }
         let mut answer = slot.answer_claim(self.clock.read(now));
-        if let Some(fork) = &self.fork
-            && let Answer::Free { report: Report { latest: Some(latest), .. }, .. } = &mut answer
+        if let Some(fork) = self.ranking.fork()
+            && let Answer::Free { report: Report { grant: Some(grant), .. }, .. } = &mut answer
         {
-            fork.rank(latest);
+            fork.rank(grant);
         }
         answer
     }
@@ -655,8 +654,14 @@ impl Table {
     pub(super) fn handle_announce(&mut self, partition: u32, grant: Grant, now: Duration) -> Answer {
         self.observe(grant.token, now);
         let Some(slot) = self.slots.get_mut(&partition) else { return Answer::Done };
-        slot.handle_announce(grant.clone(), self.config.name.flavor);
-        if slot.has_unlisted_actors(&grant) { Answer::Refused } else { Answer::Done }
+        if let Some(taken) = slot.handle_announce(&grant) {
+            match self.config.name.flavor {
+                Flavor::Partitions => slot.add_handed(grant.token, taken.origin),
+                // The state only lists the actors. Their own states count as they arrive.
+                Flavor::Actors => self.leaving_actors.pass_list(partition, &taken, &grant),
+            }
+        }
+        if self.leaving_actors.has_unlisted(partition, &grant) { Answer::Refused } else { Answer::Done }
     }
 
     /// Handles the reports that a node sends on a new connection. Returns `false` if `from` is no member yet, so that
@@ -679,17 +684,16 @@ impl Table {
         if has_last_partition || reports.len() < REPORTS_PER_MESSAGE {
             self.returns.handle_last_reports(from);
         }
-        let is_lone_starter = self.past.meets_cluster_alone(&self.me, from, &reports, now);
+        let lone_tokens_end = self.ranking.lone_tokens_end(&self.me, from, &reports, now);
         for (partition, report) in reports {
-            if let Some(slot) = self.slots.get_mut(&partition) {
-                if is_lone_starter && let Some(rival) = &report.latest {
-                    slot.rank_behind(rival, self.past.joined_at);
+            let Some(slot) = self.slots.get_mut(&partition) else { continue };
+            if let Some(reported) = &report.grant {
+                if let Some(end) = lone_tokens_end {
+                    slot.rank_behind(reported, end);
                 }
-                if let (Some(fork), Some(latest)) = (&mut self.fork, &report.latest) {
-                    fork.handle_branch(partition, latest.branch);
-                }
-                slot.handle_introduction(report);
+                self.ranking.handle_reported(partition, reported.branch);
             }
+            slot.handle_introduction(report);
         }
         true
     }
@@ -722,40 +726,10 @@ impl Table {
         }
     }
 
-    /// Counts an actor that still runs although the ownership with `token` is ending, until its state has been handed
-    /// over.
-    pub(super) fn handle_actor_leaving(&mut self, partition: u32, token: u64) {
+    /// Records that a state has arrived at the owner with the grant `taker`, from which a receipt is now awaited.
+    pub(super) fn handle_state_taken(&mut self, partition: u32, taker: &Grant) {
         if let Some(slot) = self.slots.get_mut(&partition) {
-            slot.handle_actor_leaving(token);
-        }
-    }
-
-    /// Records that a state with this `origin` lists all leaving actors of the partition.
-    pub(super) fn handle_actors_listed(&mut self, partition: u32, origin: u64) {
-        if let Some(slot) = self.slots.get_mut(&partition) {
-            slot.handle_actors_listed(origin);
-        }
-    }
-
-    /// Records that a leaving actor's code has ended. Its state has yet to be handed over.
-    pub(super) fn handle_actor_stopped(&mut self, partition: u32, token: u64) {
-        if let Some(slot) = self.slots.get_mut(&partition) {
-            slot.handle_actor_stopped(token);
-        }
-    }
-
-    /// Records that a stopped actor's state has arrived at the owner with the grant `taker`, from which a receipt is
-    /// now awaited.
-    pub(super) fn handle_actor_taken(&mut self, partition: u32, taker: &Grant) {
-        if let Some(slot) = self.slots.get_mut(&partition) {
-            slot.handle_actor_taken(taker);
-        }
-    }
-
-    /// Stops counting a leaving actor, because a later owner has taken its state or turned it down.
-    pub(super) fn handle_actor_gone(&mut self, partition: u32, token: u64) {
-        if let Some(slot) = self.slots.get_mut(&partition) {
-            slot.handle_actor_gone(token);
+            slot.add_handed(taker.token, taker.origin);
         }
     }
 }
@@ -784,18 +758,20 @@ impl Table {
             reports.push(support.report);
         }
         if let Some(slot) = self.slots.get(&partition) {
-            reports.push(slot.report());
+            reports.push(slot.report(Recipient::Claimant));
         }
         let reports = Reports::new(reports);
         let token = self.clock(now).max(reports.next_token());
         self.observe(token, now);
-        reports.choose(self.me.clone(), token, self.past, &self.config)
+        reports.choose(self.me.clone(), token, &self.ranking, &self.config)
     }
 
     /// Keeps the chosen state under the new grant. If the claim fails from here on, the next one finds the state.
     pub(super) fn park(&mut self, partition: u32, grant: &Grant, state: Inherited) {
-        if let Some(slot) = self.slots.get_mut(&partition) {
-            slot.park(grant, state);
+        let Some(slot) = self.slots.get_mut(&partition) else { return };
+        // A claim continues or merges its own node's state, unless it has found a later one of the same line.
+        if let Some(own) = slot.park(grant, state) {
+            self.leaving_actors.pass_list(partition, &own, grant);
         }
     }
 
@@ -810,7 +786,7 @@ impl Table {
         let must_yield = self.is_last();
         let slot = self.slots.get_mut(&partition)?;
         let grant = slot.latest()?;
-        if slot.has_unlisted_actors(grant) {
+        if self.leaving_actors.has_unlisted(partition, grant) {
             return None;
         }
         let token = if self.config.rules.breaks(Mutation::KeepToken) { grant.origin } else { grant.token };

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::choice::MEETING_TIME;
+use super::ranking::MEETING_TIME;
 use super::{Facts, track_since};
 use crate::types::{NodeId, Peer};
 

@@ -1,13 +1,10 @@
 //! One partition in the [table](super): this node's phase, the latest known grant, and the states that are on their way
 //! to the next owner.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
-use super::branch::{Takeover, began_apart, is_outranked};
 use crate::owners::Inherited;
-use crate::owners::name::Flavor;
+use crate::owners::branch::Branch;
 use crate::owners::wire::{Answer, CHUNK_LEN, Grant, Kind, Receipt, Report};
 use crate::types::Peer;
 
@@ -47,7 +44,7 @@ enum Phase {
         /// True if another node has or has had a state of the partition too.
         is_contested: bool,
         /// The branch under which the state is parked. It differs from the grant's after a [fork](Slot::fork).
-        branch: u64,
+        branch: Branch,
     },
 }
 
@@ -59,25 +56,14 @@ struct Parked {
     bytes: Bytes,
 }
 
-/// The actors of one ownership that has ended, whose states have not reached a later owner.
-#[derive(Clone, Copy, Debug, Default)]
-struct Leaving {
-    count: usize,
-    /// The number of these actors that still run.
-    stopping: usize,
-    /// An origin after their ownership whose state is known to list them.
-    listed_by: Option<u64>,
+/// The node that a report is for.
+#[derive(Clone, Copy)]
+pub(super) enum Recipient<'a> {
+    Claimant,
+    NewMember(&'a Peer),
 }
 
-impl Leaving {
-    /// Returns `true` if the state of `grant` lists these actors of the ownership with `token`.
-    fn is_listed(&self, token: u64, grant: &Grant) -> bool {
-        grant.origin <= token || self.listed_by == Some(grant.origin)
-    }
-}
-
-/// This node's state of one partition; see the [module documentation](self). Methods are getters, the ownership's
-/// inputs, and inputs about leaving actors.
+/// This node's state of one partition; see the [module documentation](self). Methods are getters and inputs.
 #[derive(Debug, Default)]
 pub(super) struct Slot {
     phase: Phase,
@@ -92,8 +78,6 @@ pub(super) struct Slot {
     /// The token of the last parked state that a claimant has fetched.
     fetched: Option<u64>,
     handed: Option<Handed>,
-    /// By the token of the actors' ownership.
-    leaving: BTreeMap<u64, Leaving>,
     /// True once this node has released the partition while every member drained.
     is_closed: bool,
 }
@@ -130,39 +114,45 @@ impl Slot {
         self.is_closed
     }
 
-    /// Returns what this node tells a claimant: the state that it has, and the latest known grant or another owner's
-    /// that outranks it.
-    pub(super) fn report(&self) -> Report {
+    /// Returns what this node tells another about the partition: the state that it has, and the grant of the first row
+    /// that applies.
+    ///
+    /// | situation | grant | reason |
+    /// |---|---|---|
+    /// | A new member is told, and the announced grant outranks the latest. | announced | A returning minority must learn this side's rank, also if its own later grant has arrived here first. |
+    /// | A new member is told, and the outranking grant is its own. | latest | A node that has only been alone must learn of this side's grant, to rank its own behind that. |
+    /// | Another cluster's grant outranks this side's. | outranking | Its owner may have gone, and then no state shows it. |
+    /// | any other | latest | |
+    ///
+    /// A minority that has replaced the grant's owner then [lowers its rank](super::fork::Fork::rank) for a claimant.
+    pub(super) fn report(&self, recipient: Recipient<'_>) -> Report {
+        let grant = match (recipient, &self.latest, &self.announced, &self.outranking) {
+            (Recipient::NewMember(_), Some(latest), Some(announced), _)
+                if latest.branch.is_outranked_by(announced.branch) =>
+            {
+                Some(announced)
+            }
+            (Recipient::NewMember(member), latest, _, Some(outranking)) if outranking.owner == *member => {
+                latest.as_ref()
+            }
+            (_, _, _, Some(outranking)) => Some(outranking),
+            (_, latest, _, None) => latest.as_ref(),
+        };
         let kept = match self.owned_grant() {
             Some(grant) => Some((grant.clone(), Kind::HandedOver)),
             None => self.parked.as_ref().map(|parked| (parked.grant.clone(), parked.kind)),
         };
-        Report { latest: self.outranking.as_ref().or(self.latest.as_ref()).cloned(), kept }
+        Report { grant: grant.cloned(), kept }
+    }
+
+    /// Returns the last grant whose claim has had this node's report, even if a later one is known.
+    pub(super) fn last_announced(&self) -> Option<&Grant> {
+        self.announced.as_ref()
     }
 
     /// Returns the grant under which this node owns the partition, or has parked its state.
     fn kept_grant(&self) -> Option<&Grant> {
         self.owned_grant().or(self.parked.as_ref().map(|parked| &parked.grant))
-    }
-
-    /// Returns what this node tells a new member. Leaving actors count as a state, so that an owner who has acquired
-    /// without this node claims again, and then gets them.
-    pub(super) fn introduction(&self, member: &Peer) -> Report {
-        let mut report = self.report();
-        // A node that has only been alone must learn of this side's grant, to rank its own behind that.
-        if self.outranking.as_ref().is_some_and(|grant| grant.owner == *member) {
-            report.latest = self.latest.clone();
-        }
-        if report.kept.is_none() && self.has_leaving() {
-            report.kept = self.announced.clone().map(|grant| (grant, Kind::HandedOver));
-        }
-        // A returning minority must learn this side's rank, also if its own later grant has arrived here first.
-        if let (Some(latest), Some(announced)) = (&self.latest, &self.announced)
-            && is_outranked(latest.branch, announced.branch)
-        {
-            report.latest = Some(announced.clone());
-        }
-        report
     }
 
     /// Returns the bytes of the parked state, whatever its token.
@@ -189,36 +179,20 @@ impl Slot {
     pub(super) fn handed(&self) -> Option<Handed> {
         self.handed
     }
-
-    /// Returns `true` while the state of an actor has yet to reach a later owner.
-    pub(super) fn has_leaving(&self) -> bool {
-        !self.leaving.is_empty()
-    }
-
-    /// Returns `true` while an actor of an ended ownership still runs.
-    pub(super) fn has_stopping(&self) -> bool {
-        self.leaving.values().any(|leaving| leaving.stopping > 0)
-    }
-
-    /// Returns `true` if actors still run here that the state of `grant` may not list. Its owner would start their
-    /// successors too early.
-    pub(super) fn has_unlisted_actors(&self, grant: &Grant) -> bool {
-        self.leaving.iter().any(|(token, leaving)| leaving.stopping > 0 && !leaving.is_listed(*token, grant))
-    }
 }
 
-// The inputs of the ownership.
+// Inputs.
 impl Slot {
     /// Keeps `grant` if it is later than the latest known one.
     fn learn(&mut self, grant: Option<Grant>) {
         self.latest = self.latest.take().max(grant);
     }
 
-    /// Handles the [introduction](Self::introduction) of a new member. If that has a state too, or knows of an
+    /// Handles the report that a new member has sent. If that has a state too, or knows of an
     /// outranking one, only a new claim can choose between the two.
     pub(super) fn handle_introduction(&mut self, report: Report) {
-        if let (Some(known), Some(reported)) = (&self.latest, &report.latest)
-            && began_apart(known.branch, reported.branch)
+        if let (Some(known), Some(reported)) = (&self.latest, &report.grant)
+            && known.branch.is_unrelated_to(reported.branch)
         {
             let older = if known.branch < reported.branch { known } else { reported };
             let is_kept = self.kept_grant().is_some_and(|kept| kept.token == older.token);
@@ -227,7 +201,7 @@ impl Slot {
                 self.outranking = Some(older.clone());
             }
         }
-        self.learn(report.latest);
+        self.learn(report.grant);
         if let Phase::Owning { grant, must_yield, is_contested, .. } = &mut self.phase
             && (self.outranking.is_some() || report.kept.is_some_and(|(kept, _)| kept != *grant))
         {
@@ -240,18 +214,18 @@ impl Slot {
     /// grant is then no longer the latest, so its next owner gets it as `Partial`.
     pub(super) fn fork(&mut self) {
         if let Some(branch) = self.branch_mut() {
-            *branch = Takeover::Minority.shift(*branch);
+            *branch = branch.after_minority();
         }
     }
 
     /// If the branch `before` outranks this node's state, ranks that as a majority's takeover from it.
     /// Refuses until the lines that have met are merged by their former ranks.
-    pub(super) fn promote(&mut self, before: u64) -> Answer {
+    pub(super) fn promote(&mut self, before: Branch) -> Answer {
         let Phase::Owning { branch, must_yield, is_contested: false, .. } = &mut self.phase else {
             return Answer::Refused;
         };
-        if is_outranked(*branch, before) {
-            *branch = Takeover::Majority.shift(before);
+        if branch.is_outranked_by(before) {
+            *branch = before.after_empty_majority();
             // The next claim tells the members of the new branch.
             *must_yield = true;
         }
@@ -259,18 +233,18 @@ impl Slot {
     }
 
     /// Ranks this node's state behind the line of `rival`, as that of a minority which has started empty, if its
-    /// token is below `joined_at`.
-    pub(super) fn rank_behind(&mut self, rival: &Grant, joined_at: u64) {
-        if self.kept_grant().is_some_and(|grant| grant.token < joined_at)
+    /// token is below `lone_tokens_end`.
+    pub(super) fn rank_behind(&mut self, rival: &Grant, lone_tokens_end: u64) {
+        if self.kept_grant().is_some_and(|grant| grant.token < lone_tokens_end)
             && let Some(branch) = self.branch_mut()
             && *branch < rival.branch
         {
-            *branch = Takeover::EmptyMinority.shift(rival.branch);
+            *branch = rival.branch.after_empty_minority();
             self.outranking = Some(rival.clone());
         }
     }
 
-    fn branch_mut(&mut self) -> Option<&mut u64> {
+    fn branch_mut(&mut self) -> Option<&mut Branch> {
         match &mut self.phase {
             Phase::Owning { branch, .. } => Some(branch),
             Phase::Idle | Phase::Claiming => self.parked.as_mut().map(|parked| &mut parked.grant.branch),
@@ -287,7 +261,7 @@ impl Slot {
     /// Answers a claim that this node supports. `clock` is this node's clock reading.
     pub(super) fn answer_claim(&self, clock: u64) -> Answer {
         match self.phase {
-            Phase::Idle => Answer::Free { clock, report: self.report() },
+            Phase::Idle => Answer::Free { clock, report: self.report(Recipient::Claimant) },
             Phase::Claiming => Answer::Refused,
             Phase::Owning { .. } => Answer::Owned,
         }
@@ -309,33 +283,19 @@ impl Slot {
     }
 
     /// Handles the grant of a claimant. An older parked state is dropped: the claimant has fetched it or ruled it out.
-    pub(super) fn handle_announce(&mut self, grant: Grant, flavor: Flavor) {
-        if let Some(released) = self.parked.take_if(|parked| parked.grant < grant) {
-            let is_taken = !released.bytes.is_empty() && self.fetched == Some(released.grant.token);
-            // The state of a partition of actors only lists them. Their own states count as they arrive.
-            if is_taken && flavor == Flavor::Partitions {
-                self.add_handed(grant.token, released.grant.origin);
-            }
-            if is_taken {
-                self.pass_list(&released.grant, &grant);
-            }
-        }
-        self.learn_from_claim(grant);
+    /// Returns the grant of that state, if it was not empty and has been fetched.
+    pub(super) fn handle_announce(&mut self, grant: &Grant) -> Option<Grant> {
+        let released = self.parked.take_if(|parked| parked.grant < *grant);
+        self.learn_from_claim(grant.clone());
+        let released = released?;
+        let is_taken = !released.bytes.is_empty() && self.fetched == Some(released.grant.token);
+        is_taken.then_some(released.grant)
     }
 
     fn learn_from_claim(&mut self, grant: Grant) {
         self.outranking = None;
         self.announced = self.announced.take().max(Some(grant.clone()));
         self.learn(Some(grant));
-    }
-
-    /// Records that the grant `to` continues or has merged this node's state of `from`, and so lists its actors.
-    fn pass_list(&mut self, from: &Grant, to: &Grant) {
-        for (token, leaving) in &mut self.leaving {
-            if *token == from.token || leaving.listed_by == Some(from.origin) {
-                leaving.listed_by = Some(to.origin);
-            }
-        }
     }
 
     /// Ends the wait for the receipt for `handed`. States that this node has handed over since then still need one.
@@ -349,15 +309,13 @@ impl Slot {
         self.phase = Phase::Claiming;
     }
 
-    /// Keeps the state that this node's claim has chosen, under the claim's new grant.
-    pub(super) fn park(&mut self, grant: &Grant, state: Inherited) {
-        // A claim continues or merges its own node's state, unless it has found a later one of the same line.
-        if let Some(own) = self.parked.take() {
-            self.pass_list(&own.grant, grant);
-        }
+    /// Keeps the state that this node's claim has chosen, under the claim's new grant. Returns the grant of the state
+    /// that was parked before.
+    pub(super) fn park(&mut self, grant: &Grant, state: Inherited) -> Option<Grant> {
         let (kind, bytes) = Kind::split(state);
-        self.parked = Some(Parked { grant: grant.clone(), kind, bytes });
+        let before = self.parked.replace(Parked { grant: grant.clone(), kind, bytes });
         self.learn_from_claim(grant.clone());
+        before.map(|parked| parked.grant)
     }
 
     /// Begins an ownership under the grant of the parked state, and returns that state. Returns `None` if no state is
@@ -380,48 +338,9 @@ impl Slot {
     }
 
     /// Counts a state that the ownership with the token `since` has taken from this node.
-    fn add_handed(&mut self, since: u64, origin: u64) {
+    pub(super) fn add_handed(&mut self, since: u64, origin: u64) {
         let handed = self.handed.get_or_insert(Handed { since, origin, states: 0 });
         handed.states += 1;
-    }
-}
-
-// The inputs about actors that outlast the ownership with `token`.
-impl Slot {
-    /// Counts an actor as leaving and as still running.
-    pub(super) fn handle_actor_leaving(&mut self, token: u64) {
-        let leaving = self.leaving.entry(token).or_default();
-        leaving.count += 1;
-        leaving.stopping += 1;
-    }
-
-    /// Records that a state with this `origin` lists the leaving actors of all ownerships.
-    pub(super) fn handle_actors_listed(&mut self, origin: u64) {
-        for leaving in self.leaving.values_mut() {
-            leaving.listed_by = Some(origin);
-        }
-    }
-
-    /// Counts a leaving actor as no longer running.
-    pub(super) fn handle_actor_stopped(&mut self, token: u64) {
-        if let Some(leaving) = self.leaving.get_mut(&token) {
-            leaving.stopping = leaving.stopping.saturating_sub(1);
-        }
-    }
-
-    /// Counts an actor's state as taken by the ownership `taker`, so that a receipt is awaited for it.
-    pub(super) fn handle_actor_taken(&mut self, taker: &Grant) {
-        self.add_handed(taker.token, taker.origin);
-    }
-
-    /// Stops counting a leaving actor, whose state a later owner has taken or turned down.
-    pub(super) fn handle_actor_gone(&mut self, token: u64) {
-        let Some(leaving) = self.leaving.get_mut(&token) else { return };
-        if leaving.count > 1 {
-            leaving.count -= 1;
-        } else {
-            self.leaving.remove(&token);
-        }
     }
 }
 
@@ -436,11 +355,11 @@ mod tests {
 
     fn grant(owner: &str, token: u64, branch: u64) -> Grant {
         let owner = Peer::new(NodeId::new(owner).unwrap(), Incarnation::MIN);
-        Grant { token, branch, origin: token, owner }
+        Grant { token, branch: Branch::begun_at(branch), origin: token, owner }
     }
 
     fn without_state(grant: &Grant) -> Report {
-        Report { latest: Some(grant.clone()), kept: None }
+        Report { grant: Some(grant.clone()), kept: None }
     }
 
     // Catches: an older lone node that only gets its own grant back, and so wins over the cluster.
@@ -451,7 +370,7 @@ mod tests {
             let mut slot = Slot::default();
             slot.handle_introduction(without_state(&ours));
             slot.handle_introduction(without_state(&theirs));
-            assert_eq!(slot.introduction(&theirs.owner).latest.as_ref(), Some(&ours));
+            assert_eq!(slot.report(Recipient::NewMember(&theirs.owner)).grant.as_ref(), Some(&ours));
         }
     }
 
@@ -466,7 +385,7 @@ mod tests {
             for grant in order {
                 slot.handle_introduction(without_state(grant));
             }
-            assert_eq!(slot.report().latest.as_ref(), Some(&oldest));
+            assert_eq!(slot.report(Recipient::Claimant).grant.as_ref(), Some(&oldest));
         }
     }
 
@@ -481,6 +400,6 @@ mod tests {
         slot.rank_behind(&missing, 6_000_000);
         slot.handle_introduction(without_state(&missing));
         assert!(slot.must_yield());
-        assert_eq!(slot.report().latest, Some(missing));
+        assert_eq!(slot.report(Recipient::Claimant).grant, Some(missing));
     }
 }

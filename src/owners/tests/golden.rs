@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::majority::Departures;
 use crate::owners::ServiceConfig;
+use crate::owners::branch::Branch;
 use crate::owners::extension::FAREWELL;
 use crate::owners::kept::KEPT;
 use crate::owners::name::{Flavor, ServiceName};
@@ -17,11 +18,11 @@ use crate::owners::wire::{
 use crate::tests::golden::{assert_covers, check_heads, check_postcard, peer};
 
 fn grant(token: u64) -> Grant {
-    Grant { token, branch: 8, origin: 6, owner: peer("a") }
+    Grant { token, branch: Branch::begun_at(8), origin: 6, owner: peer("a") }
 }
 
 fn report(kind: Kind) -> Report {
-    Report { latest: Some(grant(10)), kept: Some((grant(9), kind)) }
+    Report { grant: Some(grant(10)), kept: Some((grant(9), kind)) }
 }
 
 fn status() -> Box<Status> {
@@ -72,7 +73,7 @@ fn control_messages() {
         Control::Dismiss { partition: 3, actors: vec![ActorId { token: 9, key_hash: 5 }] },
         Control::Renew(renewal(Contents::Unchanged { version: 2 })),
         Control::ResumeSubstitute { resume, since: 8 },
-        Control::Promote { partition: 3, before: 9 },
+        Control::Promote { partition: 3, before: Branch::begun_at(9) },
         Control::List { partition: 3, origin: 9, from: ActorId { token: 8, key_hash: 5 } },
     ];
     assert_covers::<Control>(&messages, &[]);
@@ -149,7 +150,7 @@ fn tokens() {
     };
     let first = grant_after(Vec::new());
     let after_a_faster_clock = grant_after(vec![Support { clock: 5000, report: Report::default() }]);
-    let report = Report { latest: Some(grant(7000)), kept: Some((grant(7000), Kind::HandedOver)) };
+    let report = Report { grant: Some(grant(7000)), kept: Some((grant(7000), Kind::HandedOver)) };
     let after_a_hand_over = grant_after(vec![Support { clock: 5000, report }]);
     check_postcard("owners-token", &[first, after_a_faster_clock, after_a_hand_over]);
 }
