@@ -283,6 +283,7 @@ pub mod consensus;
 pub(crate) mod driver;
 pub mod error;
 mod id_map;
+pub(crate) mod kind;
 #[doc(hidden)]
 pub mod node;
 #[doc(hidden)]

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::MAX_PAYLOAD_LEN;
 use super::rules::{Mutation, Rules};
-use crate::cache::operation::log::{CACHE_PREFIX, MergeRules, Retention, WRITER_TTL};
+use crate::cache::kind::CacheKind;
+use crate::cache::operation::log::{MergeRules, Retention, WRITER_TTL};
 use crate::cache::{CacheConfig, LossPolicy, WriteMode};
 use crate::config::{ConfigError, input, within};
 
@@ -157,7 +158,7 @@ impl HistoryConfig {
             // Crashed nodes may be replaced under other names, which leaves no majority of the former ones.
             (false, None) => LossPolicy::AnySide,
         };
-        let named = CacheConfig::new(format!("{CACHE_PREFIX}{}", self.name));
+        let named = CacheConfig::new(CacheKind::Logs.cache_name(&self.name));
         CacheConfig { merge_rules: self.merge_rules, ..named }
             .partitions(64)
             .replicas(self.replicas)

@@ -30,7 +30,6 @@ use std::time::Duration;
 use crate::cache::config::NAME_LEN;
 use crate::cache::node::codec::body::Body;
 use crate::cache::node::codec::compression;
-use crate::cache::operation::log::CACHE_PREFIX;
 use crate::cache::{CacheConfig, CacheError};
 use crate::config::{at_most, input};
 use crate::driver::extension::{Extension, HandOver, HealthCheck};
@@ -171,10 +170,8 @@ impl Caches {
         let effects = hosted.open(driver, &registry.links);
         self.open.write().insert(hosted.config.name.clone(), hosted.clone());
         drop(registry);
-        match hosted.name.strip_prefix(CACHE_PREFIX) {
-            Some(history) => input::warn_if_padded("history", history),
-            None => input::warn_if_padded("cache", &hosted.name),
-        }
+        let (what, name) = hosted.kind.describe(&hosted.name);
+        input::warn_if_padded(what, name);
         let cache = hosted.clone();
         driver.spawn_lasting("cache timer", move |driver| cache.clone().run_timer(driver));
         effects.carry_out(driver, &hosted);

@@ -18,7 +18,7 @@ use super::outbox::Outbox;
 use super::peers::{Hello, PeerUpdate, Peers};
 use super::replicas::Replicas;
 use super::settings::Settings;
-use super::tagged::Message;
+use super::tagged::{BallotMessage, Message};
 use super::told_configs::{ConfigDigest, ToldConfigs};
 use super::waivers::Waivers;
 use crate::cache::config::{CacheConfig, LossPolicy};
@@ -614,7 +614,7 @@ impl Membership {
             // The ballot has the voters.
             departures.stable.clear();
             let ballot = self.stable.ballot(ctx.now);
-            self.send(to, Message::Ballot(Box::new((departures, ballot))), ctx);
+            self.send(to, Message::Ballot(Box::new(BallotMessage { departures, ballot })), ctx);
         } else if departures != Departures::default() {
             self.send(to, Message::Departures(Box::new(departures)), ctx);
         }

@@ -24,7 +24,7 @@ use super::shared::Shared;
 use super::tagged::Message;
 use super::uses::UseReports;
 use crate::cache::config::{PARTITION_BYTES, WriteMode};
-use crate::cache::operation::log::CACHE_PREFIX;
+use crate::cache::kind::CacheKind;
 use crate::cache::operation::log::eviction::{self, Census, Histogram, Level, Order, WireLevel};
 use crate::cache::operation::{WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
@@ -183,10 +183,6 @@ fn can_evict(primary: &Peer, replica: &Replica, shared: &Shared) -> bool {
 fn evicts_for(backup: &Peer, index: usize, shared: &Shared) -> bool {
     let serves = shared.replicas.get(index).is_some_and(|replica| replica.serving().is_some());
     serves && shared.peers().takes_part(backup)
-}
-
-fn holds_logs(shared: &Shared) -> bool {
-    shared.settings.config.name.starts_with(CACHE_PREFIX)
 }
 
 impl Memory {
@@ -394,7 +390,7 @@ impl Memory {
     /// Handles a backup's request. If that selects nothing, the backup has yet to apply the removals.
     pub(super) fn handle_trim(&mut self, from: &Peer, request: &Trim, now: Duration, shared: &mut Shared) {
         let Some(index) = shared.replicas.index_of(request.partition) else { return };
-        if holds_logs(shared) && evicts_for(from, index, shared) {
+        if shared.settings.kind == CacheKind::Logs && evicts_for(from, index, shared) {
             self.begin_pressure(now, shared);
             self.evict_from(
                 index,
@@ -458,14 +454,14 @@ impl Memory {
         if let Some(account) = self.accounts.get_mut(index) {
             account.census = None;
         }
-        let holds_logs = holds_logs(shared);
         let id = shared.next_id();
         let deadline = now.saturating_add(PRESSURE);
         let evicted = shared.with_replica(index, now, |replica, context| {
-            let keys = if holds_logs {
-                eviction::plan(replica.store_mut()?, level, order, bytes, context.base.config, now)
-            } else {
-                replica.plan_eviction(bytes)
+            let keys = match context.base.kind {
+                CacheKind::Records => replica.plan_eviction(bytes),
+                CacheKind::Logs => {
+                    eviction::plan(replica.store_mut()?, level, order, bytes, context.base.config, now)
+                }
             };
             if keys.is_empty() {
                 return None;
@@ -569,7 +565,8 @@ mod tests {
     fn a_primary_of_any_release_trims_a_history_for_its_backup() {
         for first_lacking in [63, Trim::CAPABILITY as u32, Capability::CacheShrinks as u32] {
             let bits = (1_u64 << first_lacking) - 1;
-            let mut nodes = owners(CACHE_PREFIX, Capabilities::decode(&bits.to_le_bytes()));
+            let mut nodes =
+                owners(&CacheKind::Logs.cache_name(""), Capabilities::decode(&bits.to_le_bytes()));
             let bytes = nodes[1].shared.replicas.get(0).unwrap().store().record_heap_bytes();
             let mut histogram = Histogram::default();
             nodes[1].survey_logs(&mut histogram, NOW);
@@ -596,10 +593,10 @@ mod tests {
     // Catches: a level in the current order that goes to a primary of release 0.1.4, where it would select nothing.
     #[test]
     fn only_a_primary_that_knows_the_current_order_gets_a_level() {
-        let mut nodes = owners(CACHE_PREFIX, Capabilities::current());
+        let mut nodes = owners(&CacheKind::Logs.cache_name(""), Capabilities::current());
         assert!(matches!(requests(&mut nodes[1])[..], [Message::Trim(_)]));
         let released = Capabilities::decode(&[191, 222, 255, 127]);
-        let mut nodes = owners(CACHE_PREFIX, released);
+        let mut nodes = owners(&CacheKind::Logs.cache_name(""), released);
         assert!(matches!(requests(&mut nodes[1])[..], [Message::Shrink(Shrink { records: 195..=205, .. })]));
     }
 

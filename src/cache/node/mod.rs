@@ -55,7 +55,8 @@
 //! | `Server` | the operations that other nodes have forwarded |
 //! | `Expiry`, `Memory`, `UseReports` | the expiry and eviction of records |
 //!
-//! The first three are grouped in `Shared`, which the others borrow for each input.
+//! The first three are grouped in `Shared`, which the others borrow for each input. `StrongDispatch` passes the
+//! inputs on to the consensus group.
 //!
 //! # Sharding
 //! Partitions are independent of each other, so the driver splits a cache into shards with one lock each. A
@@ -66,9 +67,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::config::{CacheConfig, ReadMode, WriteMode};
-#[cfg(feature = "consensus")]
-use super::consensus::CopyMessage;
 use super::error::CacheError;
+use super::kind::CacheKind;
 use super::operation::log::eviction::{Histogram, Level};
 use super::operation::{Command, Options, ReadCommand, Reply, scope};
 use super::partition::PartitionId;
@@ -81,7 +81,7 @@ use crate::majority::{Audience, Ballot, Departures, Side};
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
-use crate::wire::capabilities::{Capabilities, Capability};
+use crate::wire::capabilities::Capabilities;
 
 mod any_replica;
 mod briefings;
@@ -110,6 +110,8 @@ mod shared;
 mod status;
 #[cfg(feature = "consensus")]
 pub mod strong;
+#[cfg_attr(not(feature = "consensus"), path = "strong_disabled.rs")]
+mod strong_dispatch;
 mod tagged;
 #[cfg(test)]
 mod tests;
@@ -122,7 +124,7 @@ pub use effect::{CacheEffect, PartitionStatus, Readiness, Shard};
 pub(crate) use loads::LOAD_LEASE;
 pub use message::{CacheMessage, ForwardOptions};
 pub(crate) use status::Availability;
-pub(crate) use tagged::{Message, Output};
+pub(crate) use tagged::{BallotMessage, Message, Output, PurgedMessage};
 
 use any_replica::Replica;
 use calls::Calls;
@@ -134,6 +136,7 @@ use quorum::ReadResponse;
 use serve::Server;
 use settings::Settings;
 use shared::Shared;
+use strong_dispatch::StrongDispatch;
 use uses::UseReports;
 
 /// One shard of a cache on one node. See the [module documentation](self).
@@ -163,6 +166,7 @@ impl CacheNode {
         let shard = Shard { index: shard.index, of: shard.of.max(1) };
         let settings = Settings {
             me,
+            kind: CacheKind::of(&config.name),
             config,
             shard,
             rules: Rules::default(),
@@ -195,10 +199,7 @@ impl CacheNode {
     #[must_use]
     pub fn with_rules(mut self, rules: Rules) -> Self {
         self.shared.settings.rules = rules;
-        #[cfg(feature = "consensus")]
-        if let Some((strong, _)) = self.shared.strong_mut() {
-            strong.set_rules(rules);
-        }
+        self.strong(Duration::ZERO).handle_rules();
         self
     }
 
@@ -349,10 +350,7 @@ impl CacheNode {
         }
         if let Some(hello) = shared.membership.peers_mut().handle_up(peer, &shared.settings.config) {
             shared.send(peer.clone(), Lane::Control, hello);
-            #[cfg(feature = "consensus")]
-            if let Some((strong, shard)) = shared.strong_mut() {
-                strong.handle_link_up(peer, now, &shard);
-            }
+            StrongDispatch::new(shared, now).handle_link_up(peer);
             // The scope may count the peer before its `Hello` arrives.
             if shared.participants().departed.missing.contains(peer) {
                 shared.membership.await_replicas(peer, &shared.settings.config, now);
@@ -376,10 +374,7 @@ impl CacheNode {
         self.reconsider_release(peer, now);
         self.shared.outbox.ask_for_clock(peer, self.shared.membership.peers(), now);
         self.share_departures(&Audience::only(peer), now);
-        #[cfg(feature = "consensus")]
-        if let Some((strong, mut shard)) = self.shared.strong_mut() {
-            strong.announce_restarts(&mut shard);
-        }
+        self.strong(now).handle_capabilities();
         self.shared.membership.refresh_soon(now);
         self.retry_calls_and_notify();
         self.run_to_quiescence(now);
@@ -414,30 +409,12 @@ impl CacheNode {
             Message::Base(message) => self.handle_base(from, message, now),
             Message::Departures(departures) => self.handle_departures(from, *departures, None, now),
             Message::Ballot(body) => {
-                let (departures, ballot) = *body;
+                let BallotMessage { departures, ballot } = *body;
                 self.handle_departures(from, departures, Some(ballot), now);
             }
             #[cfg(feature = "consensus")]
-            Message::Inheritance(mut configs) => {
-                configs.retain(|(partition, _)| self.shared.replicas.index_of(*partition).is_some());
-                if let Some((strong, _)) = self.shared.strong_mut() {
-                    strong.handle_inheritance(configs);
-                }
-            }
-            #[cfg(feature = "consensus")]
-            Message::Defunct(notice) => {
-                if self.shared.peers().opening_of(from).is_some()
-                    && let Some((strong, _)) = self.shared.strong_mut()
-                {
-                    strong.handle_defunct(from, *notice, now);
-                    self.run_to_quiescence(now);
-                }
-            }
-            #[cfg(feature = "consensus")]
-            Message::Loss(body) => {
-                let (session, message) = *body;
-                if self.shared.peers().session_up(from) == Some(session) {
-                    self.handle_loss(from, message, now);
+            Message::Group(message) => {
+                if self.strong(now).handle_group_message(from, message) {
                     self.run_to_quiescence(now);
                 }
             }
@@ -452,7 +429,7 @@ impl CacheNode {
                 self.shared.membership.refresh_soon(now);
             }
             Message::Purged(body) => {
-                let (partition, session, keys) = *body;
+                let PurgedMessage { partition, session, keys } = *body;
                 if self.shared.peers().session_up(from) == Some(session)
                     && let Some(index) = self.shared.replicas.index_of(partition)
                     && let Some(Replica::Plain(replica)) = self.shared.replicas.get_mut(index)
@@ -515,7 +492,7 @@ impl CacheNode {
             #[cfg(feature = "consensus")]
             CacheMessage::Strong { session, message } => {
                 if self.accept_session(from, session, now) {
-                    self.handle_strong(from, message, now);
+                    StrongDispatch::new(&mut self.shared, now).handle_message(from, message, &mut self.calls);
                 }
             }
             CacheMessage::Forward { request, partition, operation, options, epoch } => {
@@ -554,57 +531,9 @@ impl CacheNode {
         true
     }
 
-    /// Passes a message of a `Strong` cache to the consensus group, the leases or the partition's replica.
-    #[cfg(feature = "consensus")]
-    fn handle_strong(&mut self, from: &Peer, message: strong::StrongMessage, now: Duration) {
-        use strong::StrongMessage;
-
-        let Some((strong, mut shard)) = self.shared.strong_mut() else { return };
-        match message {
-            StrongMessage::Consensus(message) => strong.handle_consensus(from, message, now, &shard),
-            StrongMessage::Ask { asked } => strong.handle_ask(from, asked, now, &mut shard),
-            StrongMessage::Grant { asked, heard } => {
-                strong.handle_grant(from, asked, heard, now, &mut shard);
-                // The lease may unblock waiting reads.
-                self.calls.retry_all();
-            }
-            StrongMessage::Copy { partition, message } => {
-                if let Some(index) = self.shared.replicas.index_of(partition) {
-                    self.shared.with_replica(index, now, |replica, context| {
-                        replica.handle_strong_message(from, message, context)
-                    });
-                }
-            }
-        }
-    }
-
-    #[cfg(feature = "consensus")]
-    fn handle_loss(&mut self, from: &Peer, message: strong::LossMessage, now: Duration) {
-        let Some((strong, shard)) = self.shared.strong_mut() else { return };
-        match message {
-            strong::LossMessage::StalledGroup(group) => {
-                if strong.handle_stalled_group(&group) {
-                    self.shared.with_each_replica(now, |replica, context| {
-                        replica.handle_stalled_member(from, context)
-                    });
-                }
-            }
-            strong::LossMessage::Restarted(group, partition, config) => {
-                if strong.handle_restart(from, &group, partition, &config, now, &shard)
-                    && let Some(index) = self.shared.replicas.index_of(partition)
-                {
-                    self.shared
-                        .with_replica(index, now, |replica, context| replica.handle_restart(config, context));
-                }
-            }
-            strong::LossMessage::Search(partition, message) => {
-                if let Some(index) = self.shared.replicas.index_of(partition) {
-                    self.shared.with_replica(index, now, |replica, context| {
-                        replica.handle_search(from, message, context)
-                    });
-                }
-            }
-        }
+    #[inline]
+    fn strong(&mut self, now: Duration) -> StrongDispatch<'_> {
+        StrongDispatch::new(&mut self.shared, now)
     }
 
     /// Records a peer's report of the nodes that have left, and of its voters if `ballot` is set.
@@ -643,10 +572,7 @@ impl CacheNode {
         self.expiry.handle_timeout(now);
         self.memory.handle_timeout(now, &mut self.shared);
         self.uses.handle_timeout(now, &mut self.shared);
-        #[cfg(feature = "consensus")]
-        if let Some((strong, mut shard)) = self.shared.strong_mut() {
-            strong.handle_timeout(now, &mut shard);
-        }
+        self.strong(now).handle_timeout();
         if self.shared.membership.handle_timeout(now) {
             self.members_changed(now);
         }
@@ -766,10 +692,7 @@ impl CacheNode {
             shared.outbox.track_clock(peer, shared.membership.peers(), now);
         }
         self.share_departures(&Audience::only(peer), now);
-        #[cfg(feature = "consensus")]
-        if let Some((strong, _)) = self.shared.strong_mut() {
-            strong.handle_peer_up(peer, now);
-        }
+        self.strong(now).handle_peer_up(peer);
         self.shared.with_each_replica(now, |replica, context| replica.handle_peer_up(peer, context));
         self.retry_calls_and_notify();
     }
@@ -780,10 +703,7 @@ impl CacheNode {
         self.shared.membership.handle_peer_down(peer);
         self.shared.outbox.forget_clock(peer);
         self.uses.forget_peer(peer);
-        #[cfg(feature = "consensus")]
-        if let Some((strong, _)) = self.shared.strong_mut() {
-            strong.handle_peer_down(peer, now);
-        }
+        self.strong(now).handle_peer_down(peer);
         self.shared.with_each_replica(now, |replica, context| replica.handle_peer_down(peer, context));
         self.server.handle_peer_down(peer);
         self.calls.lose_peer(peer, now, &mut self.shared);
@@ -805,10 +725,7 @@ impl CacheNode {
         if changes.outvoted {
             self.retry_calls_and_notify();
         }
-        #[cfg(feature = "consensus")]
-        if let Some((strong, shard)) = self.shared.strong_mut() {
-            strong.handle_members(now, &shard);
-        }
+        self.strong(now).handle_members();
         if !changes.participants {
             return;
         }
@@ -845,8 +762,7 @@ impl CacheNode {
                 self.process_replica_effects(index, now);
                 continue;
             }
-            #[cfg(feature = "consensus")]
-            if self.shared.replicas.strong().is_some() && self.process_consensus_effect(now) {
+            if self.strong(now).step() {
                 continue;
             }
             if self.advance_meeting(now) {
@@ -903,45 +819,16 @@ impl CacheNode {
                 }
                 ReplicaEffect::SendPurged { to, keys } => {
                     if let Some(session) = self.shared.peers().session_up(&to)
-                        && self.shared.peers().has(&to, Capability::ClusterAges) == Some(true)
+                        && self.shared.peers().has(&to, PurgedMessage::CAPABILITY) == Some(true)
                     {
                         let partition = self.shared.replicas.partition_at(index);
-                        self.shared.send(
-                            to,
-                            Lane::Bulk,
-                            Message::Purged(Box::new((partition, session, keys))),
-                        );
+                        let message = Box::new(PurgedMessage { partition, session, keys });
+                        self.shared.send(to, Lane::Bulk, Message::Purged(message));
                     }
                 }
                 #[cfg(feature = "consensus")]
-                ReplicaEffect::SendStrong { to, lane, message } => {
-                    if matches!(message, CopyMessage::Piece { last: true, .. }) {
-                        self.uses.forget_snapshot_receiver(index, &to);
-                    }
-                    if let Some(session) = self.shared.peers().session_up(&to) {
-                        let partition = self.shared.replicas.partition_at(index);
-                        let message = strong::StrongMessage::Copy { partition, message };
-                        self.shared.send(to, lane, CacheMessage::Strong { session, message });
-                    }
-                }
-                #[cfg(feature = "consensus")]
-                ReplicaEffect::SendSearch { to, message } => {
-                    let partition = self.shared.replicas.partition_at(index);
-                    if let Some((_, mut shard)) = self.shared.strong_mut() {
-                        shard.send_loss(to, strong::LossMessage::Search(partition, message));
-                    }
-                }
-                #[cfg(feature = "consensus")]
-                ReplicaEffect::Propose(change) => {
-                    if let Some((strong, _)) = self.shared.strong_mut() {
-                        strong.propose(change, now);
-                    }
-                }
-                #[cfg(feature = "consensus")]
-                ReplicaEffect::Withdraw(change) => {
-                    if let Some((strong, _)) = self.shared.strong_mut() {
-                        strong.withdraw(&change);
-                    }
+                ReplicaEffect::Strong(effect) => {
+                    StrongDispatch::new(&mut self.shared, now).execute(index, effect, &mut self.uses);
                 }
                 ReplicaEffect::Written { ticket: id, result } => match self.calls.partition_of(id) {
                     Some(partition) => {
@@ -987,29 +874,6 @@ impl CacheNode {
             shared.invalidate_loads(partition);
         }
         self.uses.report_to_new_owners(index, shared);
-    }
-
-    /// Executes one effect of the consensus group. Returns `false` if there was none.
-    #[cfg(feature = "consensus")]
-    fn process_consensus_effect(&mut self, now: Duration) -> bool {
-        let shared = &mut self.shared;
-        let Some((strong, mut shard)) = shared.strong_mut() else { return false };
-        match strong.step(now, &mut shard) {
-            strong::Step::Idle => return false,
-            strong::Step::Handled => {}
-            strong::Step::GroupReplaced => {
-                shared.with_each_replica(now, |replica, context| replica.handle_new_group(context));
-            }
-            strong::Step::Decided(partition) => {
-                if let Some(index) = shared.replicas.index_of(partition) {
-                    shared.with_replica(index, now, |replica, context| replica.handle_decided(context));
-                }
-                if let Some((strong, _)) = shared.strong_mut() {
-                    strong.renew_leases(now);
-                }
-            }
-        }
-        true
     }
 }
 
@@ -1179,10 +1043,7 @@ impl CacheNode {
         }
         let mut next = earliest(self.shared.replicas.next_alarm(), self.calls.poll_timeout());
         next = earliest(next, self.shared.membership.poll_timeout());
-        #[cfg(feature = "consensus")]
-        if let Some(strong) = self.shared.replicas.strong() {
-            next = earliest(next, strong.poll_timeout());
-        }
+        next = earliest(next, self.shared.replicas.consensus_timeout());
         next = earliest(next, self.server.poll_timeout());
         next = earliest(next, self.expiry.poll_timeout());
         next = earliest(next, self.memory.poll_timeout());

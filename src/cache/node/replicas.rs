@@ -149,6 +149,16 @@ impl Replicas {
         Vec::new()
     }
 
+    /// Returns the next timeout of a `Strong` shard's consensus group and leases.
+    #[inline]
+    pub(super) fn consensus_timeout(&self) -> Option<Duration> {
+        #[cfg(feature = "consensus")]
+        if let Some(strong) = &self.strong {
+            return strong.poll_timeout();
+        }
+        None
+    }
+
     /// Returns the time at which to call [`Self::handle_timeout`].
     pub(super) fn next_alarm(&self) -> Option<Duration> {
         self.alarms.first().map(|(at, _)| *at)

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::effect::Shard;
 use crate::cache::config::{CacheConfig, WriteMode};
 use crate::cache::error::CacheError;
+use crate::cache::kind::CacheKind;
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Budget, Context, Participants, Rules};
 use crate::types::Peer;
@@ -15,6 +16,7 @@ use crate::types::Peer;
 pub(super) struct Settings {
     pub(super) me: Peer,
     pub(super) config: Arc<CacheConfig>,
+    pub(super) kind: CacheKind,
     pub(super) shard: Shard,
     /// The protocol rule, if any, that a mutation test has disabled.
     pub(super) rules: Rules,
@@ -37,7 +39,15 @@ impl Settings {
     /// Returns the context for an input to a replica.
     #[inline(always)]
     pub(super) fn context<'a>(&'a self, members: &'a Participants, now: Duration) -> Context<'a> {
-        Context { me: &self.me, config: &self.config, now, members, rules: self.rules, budget: &self.budget }
+        Context {
+            me: &self.me,
+            config: &self.config,
+            kind: self.kind,
+            now,
+            members,
+            rules: self.rules,
+            budget: &self.budget,
+        }
     }
 
     /// Checks that a payload of `bytes` fits in one message. `what` describes the payload in the error.

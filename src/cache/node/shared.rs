@@ -18,7 +18,7 @@ use super::settings::Settings;
 use super::strong::{Strong, Surroundings};
 use super::tagged::Message;
 use crate::cache::error::{Applied, CacheError};
-use crate::cache::operation::log::CACHE_PREFIX;
+use crate::cache::kind::CacheKind;
 use crate::cache::operation::{ReadCommand, Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Coverage, Mutation, Participants};
@@ -303,7 +303,7 @@ impl Shared {
         result: Result<Reply, CacheError>,
     ) -> Result<Reply, CacheError> {
         let reply = result?;
-        if !self.settings.config.name.starts_with(CACHE_PREFIX) {
+        if self.settings.kind != CacheKind::Logs {
             return Ok(reply);
         }
         let Some(replica) = self.replicas.of(partition) else { return Ok(reply) };

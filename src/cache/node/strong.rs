@@ -12,6 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::any_replica::Replica;
+use super::codec::{self, CodecError};
 use super::effect::Shard;
 use super::membership::{Membership, hold_deadline};
 use super::message::CacheMessage;
@@ -60,6 +61,57 @@ pub enum StrongMessage {
         /// The payload for the receiving replica.
         message: CopyMessage,
     },
+}
+
+/// The messages of a `Strong` cache that release 0.1.0 does not know. Each has a tag of its own.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum GroupMessage {
+    /// The partitions' owners and epochs as the sender knows them, for the node that starts a new consensus group.
+    /// Needs the capability `CacheHeals`.
+    Inheritance(Inheritance),
+    /// The notice that a consensus group is defunct: half of its voters have ended. Needs the capability `CacheSplits`.
+    Defunct(Box<Defunct>),
+    Loss(Box<Loss>),
+}
+
+impl GroupMessage {
+    const INHERITANCE: u8 = 69;
+    const DEFUNCT: u8 = 75;
+    const LOSS: u8 = 89;
+
+    pub(super) fn begins_with(tag: u8) -> bool {
+        matches!(tag, Self::INHERITANCE | Self::DEFUNCT | Self::LOSS)
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
+        match self {
+            Self::Inheritance(configs) => codec::write_tagged(Self::INHERITANCE, configs, out),
+            Self::Defunct(notice) => codec::write_tagged(Self::DEFUNCT, notice, out),
+            Self::Loss(loss) => codec::write_tagged(Self::LOSS, loss, out),
+        }
+    }
+
+    /// Decodes the message after a `tag` that [it begins with](Self::begins_with), and returns the remaining bytes too.
+    pub(super) fn decode(tag: u8, bytes: &[u8]) -> Result<(Self, &[u8]), CodecError> {
+        match tag {
+            Self::INHERITANCE => codec::read(bytes).map(|(body, rest)| (Self::Inheritance(body), rest)),
+            Self::DEFUNCT => codec::read(bytes).map(|(body, rest)| (Self::Defunct(body), rest)),
+            _ => codec::read(bytes).map(|(body, rest)| (Self::Loss(body), rest)),
+        }
+    }
+}
+
+/// A [`LossMessage`] within a session. Never reorder the fields.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Loss {
+    /// As in [`CacheMessage::Strong`].
+    pub(super) session: u32,
+    pub(super) message: LossMessage,
+}
+
+impl Loss {
+    /// The message came with the same release as the ages of clusters, and shares their bit.
+    const CAPABILITY: Capability = Capability::ClusterAges;
 }
 
 /// A message about lost owners or voters. Variants are encoded by position.
@@ -125,9 +177,9 @@ impl Surroundings<'_> {
     pub(super) fn send_loss(&mut self, to: Peer, message: LossMessage) {
         let peers = self.membership.peers();
         if let Some(session) = peers.session_up(&to)
-            && peers.has(&to, Capability::ClusterAges) == Some(true)
+            && peers.has(&to, Loss::CAPABILITY) == Some(true)
         {
-            self.send(to, Message::Loss(Box::new((session, message))));
+            self.send(to, Message::Group(GroupMessage::Loss(Box::new(Loss { session, message }))));
         }
     }
 
@@ -137,7 +189,7 @@ impl Surroundings<'_> {
         let configs: Inheritance = inheritance(self.replicas, self.settings.shard).collect();
         let can_read = peers.has(to, Capability::CacheHeals) == Some(true);
         if can_read && peers.is_up(to) && !configs.is_empty() {
-            self.send(to.clone(), Message::Inheritance(configs));
+            self.send(to.clone(), Message::Group(GroupMessage::Inheritance(configs)));
         }
     }
 }
@@ -485,7 +537,7 @@ impl Strong {
     pub(super) fn announce_restarts(&mut self, shard: &mut Surroundings<'_>) {
         let Some(group) = self.consensus.group_of_configs().cloned() else { return };
         let peers = shard.membership.peers();
-        let readers = peers.up().filter(|peer| peers.has(peer, Capability::ClusterAges) == Some(true));
+        let readers = peers.up().filter(|peer| peers.has(peer, Loss::CAPABILITY) == Some(true));
         let configs = known_configs(shard.replicas, shard.settings.shard);
         for (peer, partition, config) in self.restarts.take_due(configs, readers) {
             self.send_defunct(&peer, shard);
@@ -577,7 +629,7 @@ impl Strong {
             return;
         }
         for notice in self.consensus.take_notices(to) {
-            shard.send(to.clone(), Message::Defunct(Box::new(notice)));
+            shard.send(to.clone(), Message::Group(GroupMessage::Defunct(Box::new(notice))));
         }
     }
 }
@@ -593,7 +645,8 @@ mod tests {
     fn golden_bytes_of_an_inheritance() {
         let peer = Peer::new(NodeId::new("a").unwrap(), Incarnation::new(2).unwrap());
         let config = Decided { epoch: Epoch::new(5, peer.clone()), owners: vec![peer], born: 4 };
-        let (message, mut bytes) = (Message::Inheritance(vec![(PartitionId::new(3), config)]), Vec::new());
+        let (message, mut bytes) =
+            (Message::Group(GroupMessage::Inheritance(vec![(PartitionId::new(3), config)])), Vec::new());
         message.encode(&mut bytes).unwrap();
         assert_eq!(bytes, [69, 1, 3, 5, 1, b'a', 2, 1, 1, b'a', 2, 4]);
         assert_eq!(Message::decode(&bytes), Ok((message, &[][..])));
@@ -605,7 +658,8 @@ mod tests {
         let peer = |name| Peer::new(NodeId::new(name).unwrap(), Incarnation::new(2).unwrap());
         let group = serde_json::json!({ "attempt": 3, "founder": Member { peer: peer("a"), opening: 4 } });
         let notice = serde_json::json!({ "group": group, "index": 5, "members": [peer("b")] });
-        let (message, mut bytes) = (Message::Defunct(serde_json::from_value(notice).unwrap()), Vec::new());
+        let (message, mut bytes) =
+            (Message::Group(GroupMessage::Defunct(serde_json::from_value(notice).unwrap())), Vec::new());
         message.encode(&mut bytes).unwrap();
         assert_eq!(bytes, [75, 3, 1, b'a', 2, 4, 5, 1, 1, b'b', 2]);
         assert_eq!(Message::decode(&bytes), Ok((message, &[][..])));
@@ -630,7 +684,8 @@ mod tests {
                 &[89, 7, 2, 3, 1, b'a', 2, 4, 8, 6, 1, b'a', 2, 1, 1, b'a', 2, 5],
             ),
         ] {
-            let message = Message::Loss(Box::new((7, serde_json::from_value(sample).unwrap())));
+            let loss = Loss { session: 7, message: serde_json::from_value(sample).unwrap() };
+            let message = Message::Group(GroupMessage::Loss(Box::new(loss)));
             let mut bytes = Vec::new();
             message.encode(&mut bytes).unwrap();
             assert_eq!(bytes, golden);

@@ -7,6 +7,8 @@
 //! Invariant: a new message goes only to a peer that has its capability, or in response to a message that implies the
 //! capability. The receiver therefore knows it, and it may stand anywhere in a frame's group of messages for one shard.
 
+use serde::{Deserialize, Serialize};
+
 use super::briefings::Briefing;
 use super::clocks::ClockMessage;
 use super::codec::{self, CodecError, compact};
@@ -15,6 +17,8 @@ use super::effect::CacheEffect;
 use super::foundings::Founding;
 use super::memory::{Evict, Shrink, Trim};
 use super::message::CacheMessage;
+#[cfg(feature = "consensus")]
+use super::strong::GroupMessage;
 use super::told_configs::ConfigDigest;
 use super::uses::Uses;
 use crate::cache::partition::PartitionId;
@@ -24,16 +28,33 @@ use crate::cache::term::Reader;
 use crate::majority::{Ballot, Departures};
 use crate::transport::Lane;
 use crate::types::Peer;
+use crate::wire::capabilities::Capability;
 
 const DEPARTURES: u8 = 68;
 const BALLOT: u8 = 77;
 const PURGED: u8 = 79;
-#[cfg(feature = "consensus")]
-const INHERITANCE: u8 = 69;
-#[cfg(feature = "consensus")]
-const DEFUNCT: u8 = 75;
-#[cfg(feature = "consensus")]
-const LOSS: u8 = 89;
+
+/// The sender's departures, with the nodes of which it counts a majority in a split. Needs the capability `VoterTerms`.
+/// Never reorder the fields.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct BallotMessage {
+    pub(crate) departures: Departures,
+    pub(crate) ballot: Ballot,
+}
+
+/// Purged keys for the receiver of a snapshot. Never reorder the fields.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PurgedMessage {
+    pub(crate) partition: PartitionId,
+    /// As in [`CacheMessage::Replica`].
+    pub(crate) session: u32,
+    pub(crate) keys: PurgedKeys,
+}
+
+impl PurgedMessage {
+    /// The message came with the same release as the ages of clusters, and shares their bit.
+    pub(super) const CAPABILITY: Capability = Capability::ClusterAges;
+}
 
 /// Any message between the corresponding shards of two nodes.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,24 +64,12 @@ pub(crate) enum Message {
     Base(CacheMessage),
     /// The sender's knowledge of former participants. Needs the capability `CacheHeals`.
     Departures(Box<Departures>),
-    /// `Departures`, with the nodes of which the sender counts a majority in a split. Needs the capability
-    /// `VoterTerms`.
-    Ballot(Box<(Departures, Ballot)>),
+    Ballot(Box<BallotMessage>),
     Briefing(Box<Briefing>),
     Founding(Box<Founding>),
-    /// A partition, the session as in [`CacheMessage::Replica`], and keys for the receiver of a snapshot. Needs the
-    /// capability `ClusterAges`.
-    Purged(Box<(PartitionId, u32, PurgedKeys)>),
-    /// The partitions' owners and epochs as the sender knows them, for the node that starts a new consensus group.
-    /// Needs the capability `CacheHeals`.
+    Purged(Box<PurgedMessage>),
     #[cfg(feature = "consensus")]
-    Inheritance(super::strong::Inheritance),
-    /// The notice that a consensus group is defunct: half of its voters have ended. Needs the capability `CacheSplits`.
-    #[cfg(feature = "consensus")]
-    Defunct(Box<crate::cache::consensus::Defunct>),
-    /// The session as in [`CacheMessage::Strong`], and a message. Needs the capability `ClusterAges`.
-    #[cfg(feature = "consensus")]
-    Loss(Box<(u32, super::strong::LossMessage)>),
+    Group(GroupMessage),
     /// A forwarded command. A lookup is encoded as the `Forward` of release 0.1.0; any other needs the
     /// capability `CacheCommands`.
     Command(ForwardCommand),
@@ -86,11 +95,7 @@ impl Message {
             Message::Departures(departures) => codec::write_tagged(DEPARTURES, departures, out),
             Message::Ballot(ballot) => codec::write_tagged(BALLOT, ballot, out),
             #[cfg(feature = "consensus")]
-            Message::Inheritance(configs) => codec::write_tagged(INHERITANCE, configs, out),
-            #[cfg(feature = "consensus")]
-            Message::Defunct(notice) => codec::write_tagged(DEFUNCT, notice, out),
-            #[cfg(feature = "consensus")]
-            Message::Loss(body) => codec::write_tagged(LOSS, body, out),
+            Message::Group(message) => message.encode(out),
             Message::Briefing(briefing) => codec::write_tagged(Briefing::TAG, briefing, out),
             Message::Founding(report) => codec::write_tagged(Founding::TAG, report, out),
             Message::Purged(keys) => codec::write_tagged(PURGED, keys, out),
@@ -135,13 +140,9 @@ impl Message {
                 codec::read(rest).map(|(forward, rest)| (Message::Command(forward), rest))
             }
             #[cfg(feature = "consensus")]
-            Some((&INHERITANCE, rest)) => {
-                codec::read(rest).map(|(body, rest)| (Message::Inheritance(body), rest))
+            Some((&tag, rest)) if GroupMessage::begins_with(tag) => {
+                GroupMessage::decode(tag, rest).map(|(message, rest)| (Message::Group(message), rest))
             }
-            #[cfg(feature = "consensus")]
-            Some((&DEFUNCT, rest)) => codec::read(rest).map(|(body, rest)| (Message::Defunct(body), rest)),
-            #[cfg(feature = "consensus")]
-            Some((&LOSS, rest)) => codec::read(rest).map(|(body, rest)| (Message::Loss(body), rest)),
             Some((&PURGED, rest)) => codec::read(rest).map(|(body, rest)| (Message::Purged(body), rest)),
             Some((&BALLOT, rest)) => codec::read(rest).map(|(body, rest)| (Message::Ballot(body), rest)),
             Some((&DEPARTURES, rest)) => {
@@ -168,7 +169,7 @@ impl Message {
             Message::Base(message) => message.payload_len(),
             Message::Departures(_) | Message::Ballot(_) | Message::Briefing(_) | Message::Founding(_) => 0,
             #[cfg(feature = "consensus")]
-            Message::Inheritance(_) | Message::Defunct(_) | Message::Loss(_) => 0,
+            Message::Group(_) => 0,
             Message::Command(forward) => forward.command.wire_len(),
             Message::Clock(_)
             | Message::ConfigDigest(_)
@@ -186,10 +187,7 @@ impl Message {
         match self {
             Message::Base(CacheMessage::Replica { .. } | CacheMessage::NotOpen | CacheMessage::Bye) => true,
             #[cfg(feature = "consensus")]
-            Message::Base(CacheMessage::Strong { .. })
-            | Message::Inheritance(_)
-            | Message::Defunct(_)
-            | Message::Loss(_) => true,
+            Message::Base(CacheMessage::Strong { .. }) | Message::Group(_) => true,
             _ => false,
         }
     }

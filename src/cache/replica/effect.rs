@@ -129,18 +129,8 @@ pub(crate) enum ReplicaEffect {
     },
     /// Send `keys` to the receiver of a snapshot, on the lane of its chunks.
     SendPurged { to: Peer, keys: PurgedKeys },
-    /// Like `Send`, between the replicas of a `Strong` cache.
     #[cfg(feature = "consensus")]
-    SendStrong { to: Peer, lane: Lane, message: CopyMessage },
-    /// Like `SendStrong`, in the search for a remaining copy.
-    #[cfg(feature = "consensus")]
-    SendSearch { to: Peer, message: SearchMessage },
-    /// Submit the change to the Raft group of a `Strong` cache.
-    #[cfg(feature = "consensus")]
-    Propose(Change),
-    /// Stop resubmitting the change.
-    #[cfg(feature = "consensus")]
-    Withdraw(Change),
+    Strong(StrongEffect),
     /// A write has finished. Emitted exactly once for each [`write`](super::Replica::write) that returned
     /// `Ok(None)`, unless its ticket was forgotten.
     Written {
@@ -152,4 +142,25 @@ pub(crate) enum ReplicaEffect {
     Event(CacheEvent),
     /// The primary, the owners or this node's state may have changed.
     Changed,
+}
+
+/// An action that only the replica of a `Strong` cache asks for.
+#[cfg(feature = "consensus")]
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum StrongEffect {
+    /// Like [`ReplicaEffect::Send`].
+    Send { to: Peer, lane: Lane, message: CopyMessage },
+    /// Like `Send`, in the search for a remaining copy.
+    SendSearch { to: Peer, message: SearchMessage },
+    /// Submit the change to the Raft group.
+    Propose(Change),
+    /// Stop resubmitting the change.
+    Withdraw(Change),
+}
+
+#[cfg(feature = "consensus")]
+impl From<StrongEffect> for ReplicaEffect {
+    fn from(effect: StrongEffect) -> Self {
+        Self::Strong(effect)
+    }
 }

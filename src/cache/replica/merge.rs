@@ -39,8 +39,8 @@ use super::rank::EpochRank;
 use super::stream::Phase;
 use super::{CacheEvent, Context, Mutation, Overtaking, Replica, Role};
 use crate::cache::error::CacheError;
-use crate::cache::operation::WriteOp;
-use crate::cache::operation::log::{self, CACHE_PREFIX};
+use crate::cache::kind::CacheKind;
+use crate::cache::operation::{WriteOp, log};
 use crate::cache::store::{Cursor, Entry, Loser, MergePlan, Purges, SnapshotHeader, Store, Write};
 use crate::cache::term::{Record, Term};
 use crate::cache::version::{Epoch, Lineage, Version};
@@ -106,12 +106,6 @@ fn mark_reported(reported: &mut BTreeSet<(Version, u64)>, loser: &Loser) -> bool
     if reported.len() >= MAX_REPORTED_CONFLICTS { !reported.contains(&write) } else { reported.insert(write) }
 }
 
-/// Returns true for a cache that stores message history. The sides of a split write their messages under different
-/// keys, so the deletes of one side never concern the other's.
-pub(super) fn holds_logs(ctx: Context<'_>) -> bool {
-    ctx.config.name.starts_with(CACHE_PREFIX)
-}
-
 /// Returns the last write that both replicas share.
 fn common_write(plan: &MergePlan) -> Option<&Version> {
     let (MergePlan::Merge { common } | MergePlan::KeepOurs { common } | MergePlan::KeepTheirs { common }) =
@@ -133,7 +127,7 @@ pub(super) fn replacing_peer<'a>(leading: &'a Leading, store: &Store, ctx: Conte
 
 /// Returns the purged deletes of `store` that win against the records of the replica `theirs`.
 fn winning_purges(store: &Store, theirs: &SnapshotHeader, plan: &MergePlan, ctx: Context<'_>) -> Purges {
-    if holds_logs(ctx) || ctx.rules.breaks(Mutation::PurgedDeletesForgotten) {
+    if ctx.kind == CacheKind::Logs || ctx.rules.breaks(Mutation::PurgedDeletesForgotten) {
         Purges::Ignored
     } else if common_write(plan).is_none() && began_apart(store, theirs, ctx) {
         Purges::Remembered
@@ -208,7 +202,7 @@ impl Replica {
                     let theirs_are_known = merging.header.purged_through <= *common;
                     let is_complete =
                         theirs_are_known && self.store.retention().knows_deletes_after(common.as_ref());
-                    if !is_complete && !holds_logs(ctx) {
+                    if !is_complete && ctx.kind == CacheKind::Records {
                         discarded.push((peer.clone(), common.clone()));
                     }
                 }
@@ -272,7 +266,7 @@ impl Replica {
         let met_at = ctx.members.side.overtaking.target;
         let predates_meeting =
             merging.header.applied.as_ref().is_some_and(|end| EpochRank::of(&end.epoch) < met_at);
-        if holds_logs(ctx) && predates_meeting && common_write(plan).is_none() {
+        if ctx.kind == CacheKind::Logs && predates_meeting && common_write(plan).is_none() {
             log::demote_heads(&mut offered.entries);
         }
         let adds = merging.is_ranked && !ctx.rules.breaks(Mutation::CountersStayRestarted);
@@ -283,7 +277,10 @@ impl Replica {
             false => self.store.plan_merge(plan, &offered.entries),
         };
         let Ok((write, losers)) = planned else { return };
-        let mut rescued = log::rescue(ctx.config, &losers);
+        let mut rescued = match ctx.kind {
+            CacheKind::Records => Vec::new(),
+            CacheKind::Logs => log::rescue(&losers),
+        };
         for (sum, added) in sums {
             mark_reported(&mut leading.reported, &added);
             rescued.push(Write::Put(sum));

@@ -96,6 +96,7 @@ use std::time::Duration;
 
 use super::config::{CacheConfig, WriteMode};
 use super::error::CacheError;
+use super::kind::CacheKind;
 use super::operation::{Reply, WriteCommand};
 use super::partition::PartitionId;
 use super::store::Store;
@@ -134,6 +135,8 @@ pub use budget::Budget;
 #[cfg(feature = "consensus")]
 pub(crate) use budget::PacedSnapshot;
 use candidacy::{Candidacy, Nomination};
+#[cfg(feature = "consensus")]
+pub(crate) use effect::StrongEffect;
 pub use effect::{CacheEvent, OwnerState};
 pub(crate) use effect::{Coverage, ReplicaEffect};
 use follower::Following;
@@ -160,6 +163,7 @@ pub(crate) use zones::Zones;
 pub(crate) struct Context<'a> {
     pub(crate) me: &'a Peer,
     pub(crate) config: &'a CacheConfig,
+    pub(crate) kind: CacheKind,
     /// The time since the node started.
     pub(crate) now: Duration,
     pub(crate) members: &'a Participants,

@@ -31,7 +31,7 @@
 
 use std::time::Duration;
 
-use super::merge::{holds_logs, replacing_peer};
+use super::merge::replacing_peer;
 use super::message::{Config, ReplicaMessage, next_counter};
 use super::participants::Arrival;
 use super::primary::Leading;
@@ -39,6 +39,7 @@ use super::rank::{Beginning, EpochRank, Stride};
 use super::stream::Phase;
 use super::{Context, Mutation, Participants, Replica, Role};
 use crate::cache::error::CacheError;
+use crate::cache::kind::CacheKind;
 use crate::transport::Lane;
 use crate::types::Peer;
 
@@ -94,7 +95,7 @@ impl Rivals {
         mut owners: impl Iterator<Item = &'a Peer>,
         ctx: Context<'_>,
     ) -> bool {
-        let is_minority = ctx.members.side.shortfall_in_cache.is_some() && !holds_logs(ctx);
+        let is_minority = ctx.members.side.shortfall_in_cache.is_some() && ctx.kind == CacheKind::Records;
         self.grace_end(ctx).is_some_and(|end| is_minority || ctx.now < end)
             && owners.any(|owner| ctx.members.departed.given_up.contains(owner))
             && !ctx.rules.breaks(Mutation::StrideInherited)
@@ -434,7 +435,7 @@ impl Replica {
         self.rivals.expects_merge = expects_merge;
         // A peer can notice a split first, and continue the partition with this node. A joining node can get its
         // replica before it hears of the split.
-        let remembers = (expects_merge || is_changing) && !holds_logs(ctx);
+        let remembers = (expects_merge || is_changing) && ctx.kind == CacheKind::Records;
         let absence_count = if remembers { Some(ctx.members.departed.absence_count) } else { None };
         self.store.retention_mut().remember_purges(absence_count);
         let was_minority =

@@ -282,7 +282,7 @@ impl PurgedDeletes {
 mod tests {
     use super::*;
     use crate::cache::PartitionId;
-    use crate::cache::node::Message;
+    use crate::cache::node::{Message, PurgedMessage};
     use crate::tests::golden::cache::{decode, encode, epoch};
 
     fn version(seq: u64) -> Version {
@@ -410,7 +410,8 @@ mod tests {
         let purged = purged_through(2);
         let mut keys = purged.chunk(&mut PurgedCursor::default()).unwrap();
         keys.filter = filter_of(purged.keys().unwrap(), Some(version(1)), 32).parts().next();
-        let message = Message::Purged(Box::new((PartitionId::new(3), 5, keys)));
+        let message =
+            Message::Purged(Box::new(PurgedMessage { partition: PartitionId::new(3), session: 5, keys }));
         crate::tests::golden::check("purged-keys", &[message], encode, decode);
     }
 }

@@ -6,6 +6,9 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::{assert_covers, check, check_postcard, from_json, peer};
+use crate::cache::node::BallotMessage;
+#[cfg(feature = "consensus")]
+use crate::cache::node::strong::GroupMessage;
 use crate::cache::node::{CacheMessage, CacheNode, ForwardOptions, Message, Output, Shard};
 use crate::cache::operation::{
     Command, CompareAndSet, Fill, Increment, Key, LeaseAction, LeaseRequest, LeaseStatus, LoadEnd, Operation,
@@ -46,11 +49,11 @@ fn check_messages(samples: &[Message]) {
         Message::Base(_) => unreachable!("`tests/cache/golden` has these"),
         Message::Departures(_) => "departures",
         #[cfg(feature = "consensus")]
-        Message::Inheritance(_) => "inheritance",
+        Message::Group(GroupMessage::Inheritance(_)) => "inheritance",
         #[cfg(feature = "consensus")]
-        Message::Defunct(_) => "defunct",
+        Message::Group(GroupMessage::Defunct(_)) => "defunct",
         #[cfg(feature = "consensus")]
-        Message::Loss(_) => unreachable!("`cache/node/strong.rs` has these"),
+        Message::Group(GroupMessage::Loss(_)) => unreachable!("`cache/node/strong.rs` has these"),
         Message::Command(_) => "command",
         Message::Clock(_) => "clock",
         Message::ConfigDigest(_) => unreachable!("`cache/node/told_configs.rs` has these"),
@@ -81,7 +84,7 @@ fn departures_clock_readings_and_evictions() {
 #[cfg(feature = "consensus")]
 fn the_inheritance_of_a_raft_group() {
     let config = crate::cache::consensus::Decided { epoch: epoch(), owners: vec![peer("b")], born: 4 };
-    check_messages(&[Message::Inheritance(vec![(PartitionId::new(3), config)])]);
+    check_messages(&[Message::Group(GroupMessage::Inheritance(vec![(PartitionId::new(3), config)]))]);
 }
 
 #[test]
@@ -89,7 +92,7 @@ fn the_inheritance_of_a_raft_group() {
 fn the_notice_of_a_defunct_raft_group() {
     let founder = crate::cache::consensus::Member { peer: peer("a"), opening: 4 };
     let notice = json!({ "group": { "attempt": 3, "founder": founder }, "index": 5, "members": [peer("b")] });
-    check_messages(&[Message::Defunct(from_json(notice))]);
+    check_messages(&[Message::Group(GroupMessage::Defunct(from_json(notice)))]);
 }
 
 #[test]
@@ -101,7 +104,8 @@ fn briefings() {
 
 #[test]
 fn a_ballot() {
-    check_messages(&[Message::Ballot(Box::new((Default::default(), super::wire::ballots().remove(0))))]);
+    let message = BallotMessage { departures: Default::default(), ballot: super::wire::ballots().remove(0) };
+    check_messages(&[Message::Ballot(Box::new(message))]);
 }
 
 #[test]

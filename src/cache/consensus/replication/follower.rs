@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::data::ReplicaData;
 use super::{CopyMessage, Decided, StrongContext, StrongReplica};
-use crate::cache::replica::ReplicaEffect;
+use crate::cache::replica::StrongEffect;
 use crate::cache::store::{Entry, SnapshotHeader, Write};
 use crate::cache::version::Version;
 use crate::transport::Lane;
@@ -40,7 +40,7 @@ impl StrongReplica {
     }
 
     fn reply(&mut self, to: &Peer, message: CopyMessage) {
-        self.effects.push_back(ReplicaEffect::SendStrong { to: to.clone(), lane: Lane::Control, message });
+        self.effects.push_back(StrongEffect::Send { to: to.clone(), lane: Lane::Control, message }.into());
     }
 
     /// Handles an `Open`. One from outside the current owners waits; see the [module](self).

@@ -10,7 +10,7 @@
 use super::search::{LogEnd, SearchMessage};
 use super::{Decided, RETRY_INTERVAL, StrongContext, StrongReplica};
 use crate::cache::error::CacheError;
-use crate::cache::replica::{CacheEvent, ReplicaEffect};
+use crate::cache::replica::{CacheEvent, ReplicaEffect, StrongEffect};
 use crate::cache::version::Epoch;
 use crate::types::Peer;
 
@@ -77,7 +77,7 @@ impl StrongReplica {
     }
 
     fn send_search(&mut self, to: &Peer, message: SearchMessage) {
-        self.effects.push_back(ReplicaEffect::SendSearch { to: to.clone(), message });
+        self.effects.push_back(StrongEffect::SendSearch { to: to.clone(), message }.into());
     }
 
     fn log_end(&self) -> Option<LogEnd> {
@@ -118,7 +118,7 @@ impl StrongReplica {
         let proposal = ctx.consensus.wish(self.id).filter(|proposal| proposal.is_restart());
         if !self.may_restart(ctx) {
             self.end_search();
-            self.effects.extend(proposal.cloned().map(ReplicaEffect::Withdraw));
+            self.effects.extend(proposal.cloned().map(|change| StrongEffect::Withdraw(change).into()));
             return false;
         }
         if self.is_loss_accepted {

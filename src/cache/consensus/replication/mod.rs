@@ -46,7 +46,7 @@ use super::{Change, Consensus, Decided};
 
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{
-    CacheEvent, Config, Context, Coverage, Mutation, OwnerState, ReplicaEffect, contains,
+    CacheEvent, Config, Context, Coverage, Mutation, OwnerState, ReplicaEffect, StrongEffect, contains,
 };
 use crate::cache::store::Store;
 use crate::cache::version::{Epoch, Version};
@@ -391,7 +391,7 @@ impl StrongReplica {
         let expect = self.config.as_ref().map(|config| config.epoch.clone());
         let change = Change { partition: self.id, expect, by: ctx.base.me.clone(), config };
         if ctx.consensus.wish(self.id) != Some(&change) {
-            self.effects.push_back(ReplicaEffect::Propose(change));
+            self.effects.push_back(StrongEffect::Propose(change).into());
         }
     }
 

@@ -17,7 +17,9 @@ use std::time::Duration;
 use super::{CopyMessage, StrongContext, StrongReplica};
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::operation::{Outcome, Reply, WriteCommand};
-use crate::cache::replica::{CacheEvent, Mutation, OVERHEAD_BYTES, PacedSnapshot, ReplicaEffect, write_len};
+use crate::cache::replica::{
+    CacheEvent, Mutation, OVERHEAD_BYTES, PacedSnapshot, ReplicaEffect, StrongEffect, write_len,
+};
 use crate::cache::store::Write;
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
@@ -189,7 +191,7 @@ impl StrongReplica {
         // would keep its data for good.
         for (to, stream) in self.abandoned_streams.drain(..).filter(|(peer, _)| !config.has(peer)) {
             let message = CopyMessage::Drop { stream };
-            self.effects.push_back(ReplicaEffect::SendStrong { to, lane: Lane::Bulk, message });
+            self.effects.push_back(StrongEffect::Send { to, lane: Lane::Bulk, message }.into());
         }
         let first_seq = data.end() + 1;
         data.log(Version::new(config.epoch.clone(), first_seq), Arc::new(Write::Nothing));
@@ -319,7 +321,7 @@ impl StrongReplica {
         for peer in unneeded {
             let Some(stream) = lead.streams.remove(&peer) else { continue };
             let message = CopyMessage::Drop { stream: stream.number };
-            self.effects.push_back(ReplicaEffect::SendStrong { to: peer, lane: Lane::Bulk, message });
+            self.effects.push_back(StrongEffect::Send { to: peer, lane: Lane::Bulk, message }.into());
         }
         let missing: Vec<_> = desired
             .into_iter()
@@ -338,7 +340,7 @@ impl StrongReplica {
             };
             lead.streams.insert(peer.clone(), stream);
             let message = CopyMessage::Open { stream: number, config: config.clone() };
-            self.effects.push_back(ReplicaEffect::SendStrong { to: peer.clone(), lane: Lane::Bulk, message });
+            self.effects.push_back(StrongEffect::Send { to: peer.clone(), lane: Lane::Bulk, message }.into());
         }
     }
 }
@@ -378,7 +380,7 @@ impl StrongReplica {
             stream.sent = base;
             stream.logged = base;
             let message = CopyMessage::Snapshot { stream: number, header };
-            self.effects.push_back(ReplicaEffect::SendStrong { to: from.clone(), lane: Lane::Bulk, message });
+            self.effects.push_back(StrongEffect::Send { to: from.clone(), lane: Lane::Bulk, message }.into());
         }
         self.advance(ctx);
         self.reconcile(ctx);
@@ -502,11 +504,8 @@ impl StrongReplica {
         let commit = data.applied();
         for (peer, stream) in &mut lead.streams {
             let mut send = |message| {
-                self.effects.push_back(ReplicaEffect::SendStrong {
-                    to: peer.clone(),
-                    lane: Lane::Bulk,
-                    message,
-                })
+                self.effects
+                    .push_back(StrongEffect::Send { to: peer.clone(), lane: Lane::Bulk, message }.into())
             };
             match &mut stream.phase {
                 Phase::AwaitingPosition => continue,

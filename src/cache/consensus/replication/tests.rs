@@ -8,6 +8,7 @@ use crate::cache::config::{CacheConfig, WriteMode};
 use crate::cache::consensus::{ConsensusEffect, Member, Proposal};
 use crate::cache::error::Applied;
 use crate::cache::error::CacheError;
+use crate::cache::kind::CacheKind;
 use crate::cache::operation::{Reply, WriteOp};
 use crate::cache::replica::{Budget, Participants, Rules};
 use crate::cache::store::{SnapshotHeader, Write};
@@ -91,7 +92,10 @@ impl Net {
         let mut net = Self::empty(1, now, adapter);
         for me in &all {
             let (config, rules, budget) = (&net.config, Rules::default(), &net.budget);
-            let copy = StrongReplica::new(id(), Context { me, config, now, members: &view, rules, budget });
+            let copy = StrongReplica::new(
+                id(),
+                Context { me, config, kind: CacheKind::Records, now, members: &view, rules, budget },
+            );
             net.nodes.insert(me.clone(), copy);
         }
         net.connect(&net.peers());
@@ -122,7 +126,8 @@ impl Net {
     ) -> R {
         let (copy, shared, now) = (self.nodes.get_mut(me).unwrap(), &mut self.adapter, self.now);
         let (config, members, budget) = (&shared.config, &shared.members[me], &shared.budget);
-        let base = Context { me, config, now, members, rules: Rules::default(), budget };
+        let base =
+            Context { me, config, kind: CacheKind::Records, now, members, rules: Rules::default(), budget };
         let group =
             if shared.without_leader.contains(me) { &mut shared.leaderless } else { &mut shared.group };
         let result = input(copy, StrongContext { base, consensus: group, leases: &shared.leases });
@@ -130,22 +135,25 @@ impl Net {
         let mut sends = Vec::new();
         while let Some(effect) = copy.poll_effect() {
             match effect {
-                ReplicaEffect::SendStrong { to, lane, message } if members.up.contains(&to) => {
+                ReplicaEffect::Strong(StrongEffect::Send { to, lane, message })
+                    if members.up.contains(&to) =>
+                {
                     sends.push((to, lane, Message::Copy(message)))
                 }
-                ReplicaEffect::SendSearch { to, message } if members.up.contains(&to) => {
+                ReplicaEffect::Strong(StrongEffect::SendSearch { to, message })
+                    if members.up.contains(&to) =>
+                {
                     sends.push((to, Lane::Control, Message::Search(message)))
                 }
-                ReplicaEffect::Propose(change) if shared.stuck => {
+                ReplicaEffect::Strong(StrongEffect::Propose(change)) if shared.stuck => {
                     group.proposals.insert(id(), Proposal { change, retry_at: Duration::MAX });
                 }
-                ReplicaEffect::Propose(change) => group.propose(change, now),
-                ReplicaEffect::Withdraw(change) => group.withdraw(&change),
+                ReplicaEffect::Strong(StrongEffect::Propose(change)) => group.propose(change, now),
+                ReplicaEffect::Strong(StrongEffect::Withdraw(change)) => group.withdraw(&change),
                 ReplicaEffect::Written { ticket, result } => shared.written.push((ticket, result)),
                 ReplicaEffect::Send { .. }
                 | ReplicaEffect::SendPurged { .. }
-                | ReplicaEffect::SendStrong { .. }
-                | ReplicaEffect::SendSearch { .. }
+                | ReplicaEffect::Strong(StrongEffect::Send { .. } | StrongEffect::SendSearch { .. })
                 | ReplicaEffect::Event(_)
                 | ReplicaEffect::Changed => {}
             }

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use super::{Effects, HostedCache, SHARDS, ShardCell};
 use crate::cache::config::{CacheConfig, PARTITION_BYTES};
+use crate::cache::kind::CacheKind;
 use crate::cache::node::CacheNode;
-use crate::cache::operation::log::CACHE_PREFIX;
 use crate::cache::operation::log::eviction::Histogram;
 use crate::driver::Driver;
 
@@ -93,10 +93,9 @@ impl Eviction {
             return;
         }
         let mut effects = Effects::default();
-        if hosted.name.starts_with(CACHE_PREFIX) {
-            self.trim_logs(driver, hosted, &mut effects);
-        } else {
-            self.shrink_replicas(driver, hosted, &mut effects);
+        match hosted.kind {
+            CacheKind::Records => self.shrink_replicas(driver, hosted, &mut effects),
+            CacheKind::Logs => self.trim_logs(driver, hosted, &mut effects),
         }
         // Still marked as running, because carrying out the effects calls this method again.
         effects.carry_out(driver, hosted);

@@ -24,6 +24,7 @@ use super::outbound::Outbound;
 use super::stats::{CacheStats, Stats};
 use super::turns::Turns;
 use crate::cache::id_map::IdMap;
+use crate::cache::kind::CacheKind;
 use crate::cache::node::codec::body::Body;
 use crate::cache::node::{Availability, CacheEffect, CacheMessage, CacheNode, Message, Output, Shard};
 use crate::cache::operation::ReadCommand;
@@ -54,6 +55,7 @@ pub(crate) type Answer = Result<Reply, CacheError>;
 /// One cache on this node.
 pub(crate) struct HostedCache {
     pub(crate) name: Arc<str>,
+    pub(super) kind: CacheKind,
     /// The encoded header of this cache's frames, which names the cache.
     head: Bytes,
     pub(crate) config: Arc<CacheConfig>,
@@ -257,6 +259,7 @@ impl HostedCache {
         let head = wire::encode_cache(&CacheHead::Messages { cache }).unwrap_or_default();
         Self {
             name: config.name.as_str().into(),
+            kind: CacheKind::of(&config.name),
             // Copied, because the encoded head is a slice of a shared block, which it would keep allocated.
             head: Bytes::copy_from_slice(&head),
             stats: Stats::default(),

@@ -28,10 +28,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::head::Head;
 use super::recovered::RecoveredOrigins;
 use super::{
-    Appended, CACHE_PREFIX, Extent, HEAD_TTL, Heads, Mark, MergeMutation, Moved, Origin, Planner, Retention,
-    Slot, Stored, Tail, Trailer, WRITER_TTL, decode, encode, pinned, put,
+    Appended, Extent, HEAD_TTL, Heads, Mark, MergeMutation, Moved, Origin, Planner, Retention, Slot, Stored,
+    Tail, Trailer, WRITER_TTL, decode, encode, pinned, put,
 };
-use crate::cache::config::CacheConfig;
 use crate::cache::store::{self, Loser, Write};
 use crate::cache::term::{Record, Term};
 
@@ -364,10 +363,7 @@ impl Planner<'_> {
 ///
 /// The sides write different keys, except where one deletes or reuses a key of the epoch before the split, in
 /// which the other has continued.
-pub(crate) fn rescue(config: &CacheConfig, losers: &[Loser]) -> Vec<Write> {
-    if !config.name.starts_with(CACHE_PREFIX) {
-        return Vec::new();
-    }
+pub(crate) fn rescue(losers: &[Loser]) -> Vec<Write> {
     losers.iter().filter_map(|loser| pin(loser.record.as_ref()?)).collect()
 }
 

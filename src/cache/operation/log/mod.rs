@@ -75,6 +75,7 @@ use super::command::Plan;
 use super::{Outcome, belongs, check_batch_len, split_into_entries};
 use crate::cache::config::CacheConfig;
 use crate::cache::error::CacheError;
+use crate::cache::kind::CacheKind;
 use crate::cache::partition::PartitionId;
 use crate::cache::store::{Store, Write};
 use crate::cache::term::{Record, ScratchBuffer, Term, TermError, write_postcard};
@@ -100,8 +101,6 @@ pub use rules::MergeMutation;
 pub(crate) use rules::MergeRules;
 pub(crate) use trailer::Trailer;
 
-/// The start of the name of every cache that holds logs.
-pub(crate) const CACHE_PREFIX: &str = "muster.history/";
 /// The most messages in a page or an append.
 pub(crate) const BATCH_LEN: usize = 256;
 /// The most payload bytes in a page or an append, unless it has only one message.
@@ -445,7 +444,7 @@ impl LogCommand {
     }
 
     pub(super) fn check(&self, config: &CacheConfig, partition: PartitionId) -> Result<(), CacheError> {
-        if !config.name.starts_with(CACHE_PREFIX) {
+        if CacheKind::of(&config.name) != CacheKind::Logs {
             return Err(TermError::Custom(format!("cache {:?} holds no history", config.name)).into());
         }
         if let Action::Append(append) = &self.action {

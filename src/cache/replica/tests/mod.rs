@@ -125,7 +125,8 @@ impl Net {
     fn start(&mut self, me: Peer) {
         let members = Participants { live: BTreeSet::from([me.clone()]), ..Participants::default() };
         let (config, now, rules, budget) = (&self.config, self.now, self.rules, &self.budget);
-        let ctx = Context { me: &me, config, now, members: &members, rules, budget };
+        let ctx =
+            Context { me: &me, config, kind: CacheKind::Records, now, members: &members, rules, budget };
         let replica = Replica::new(PartitionId::new(7), ctx);
         let node = Node { replica, members, wanted: Vec::new() };
         self.nodes.insert(me, node);
@@ -135,7 +136,15 @@ impl Net {
     fn with<T>(&mut self, me: &Peer, input: impl FnOnce(&mut Replica, Context<'_>) -> T) -> T {
         let node = self.nodes.get_mut(me).unwrap();
         let Replicas { config, rules, budget, primaries, .. } = &mut self.adapter;
-        let ctx = Context { me, config, now: self.now, members: &node.members, rules: *rules, budget };
+        let ctx = Context {
+            me,
+            config,
+            kind: CacheKind::Records,
+            now: self.now,
+            members: &node.members,
+            rules: *rules,
+            budget,
+        };
         let result = input(&mut node.replica, ctx);
         if *rules == Rules::all() {
             node.replica.check_invariants().unwrap_or_else(|what| panic!("{me}: {what}"));
@@ -157,10 +166,7 @@ impl Net {
                 ReplicaEffect::Event(CacheEvent::Discarded { .. }) => self.discarded += 1,
                 ReplicaEffect::SendPurged { .. } | ReplicaEffect::Event(_) | ReplicaEffect::Changed => {}
                 #[cfg(feature = "consensus")]
-                ReplicaEffect::SendStrong { .. }
-                | ReplicaEffect::SendSearch { .. }
-                | ReplicaEffect::Propose(_)
-                | ReplicaEffect::Withdraw(_) => {
+                ReplicaEffect::Strong(_) => {
                     unreachable!("an effect of a `Strong` replica")
                 }
             }

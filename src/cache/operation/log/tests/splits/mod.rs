@@ -87,7 +87,7 @@ impl Side {
             other.primary.store.applied(),
         );
         let (write, losers) = store.plan_merge(&MergePlan::Merge { common }, &entries).unwrap();
-        side.primary.apply(&rescue(&CacheConfig::new(CACHE_PREFIX), &losers));
+        side.primary.apply(&rescue(&losers));
         side.primary.apply(&[write]);
         side
     }
