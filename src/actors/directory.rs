@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::ends::Ends;
+use super::ends::EndedKeys;
 use super::key_set::KeySet;
 use super::substitutes::Substitutes;
 use crate::cache::Term;
@@ -35,7 +35,7 @@ impl Directory {
         } else {
             postcard::take_from_bytes(bytes).ok()?
         };
-        let unknown = |_| Appendix { ends: Ends::unknown(), ..Appendix::default() };
+        let unknown = |_| Appendix { ends: EndedKeys::unknown(), ..Appendix::default() };
         Some((directory, postcard::from_bytes(rest).unwrap_or_else(unknown)))
     }
 
@@ -75,7 +75,7 @@ pub(super) fn merge(winner: &mut Inherited, holder: &Peer, loser: &[u8]) -> Vec<
 /// Follows a [`Directory`]. Release 0.1.3 neither writes nor reads it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Appendix {
-    pub(crate) ends: Ends,
+    pub(crate) ends: EndedKeys,
     /// True while states from another line may be on their way. No key starts without a state then.
     pub(crate) is_recovering: bool,
     /// The tokens of the ownerships whose actors take calls until their [turns](super::turns).
@@ -154,7 +154,7 @@ mod tests {
         appendix.substitutes.set(&"k".into(), Some(8));
         // Release 0.1.3 reads only the directory, and its own says nothing of ended actors.
         assert_eq!(postcard::from_bytes(&directory.encode(&appendix)), Ok(directory.clone()));
-        assert_eq!(Directory::decode(&encode(&directory, b"")).unwrap().1.ends, Ends::unknown());
+        assert_eq!(Directory::decode(&encode(&directory, b"")).unwrap().1.ends, EndedKeys::unknown());
         check_postcard("actors-appendix", &[appendix]);
         check_postcard("actors-directory", &[directory]);
     }

@@ -14,7 +14,7 @@ use crate::cache::Term;
 const MAX_TIMES: usize = 1024;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Ends {
+pub(crate) struct EndedKeys {
     /// The keys whose actors, other than substitutes, may have ended.
     keys: KeySet,
     /// The stable hashes of the keys that have not ended since their states went missing in a move. They override
@@ -29,7 +29,7 @@ pub(crate) struct Ends {
 }
 
 // Getters.
-impl Ends {
+impl EndedKeys {
     /// Any key may have ended, at any time.
     pub(super) fn unknown() -> Self {
         Self { keys: KeySet::of_all_keys(), has_seen_fault: true, horizon: u64::MAX, ..Self::default() }
@@ -50,7 +50,7 @@ impl Ends {
 }
 
 // Inputs.
-impl Ends {
+impl EndedKeys {
     /// Handles the start of the ownership with `token`, which follows all ends so far.
     pub(super) fn handle_ownership(&mut self, token: u64) {
         self.horizon = self.horizon.min(token);
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn an_evicted_end_counts_for_all_keys_but_keeps_its_time() {
-        let mut ends = Ends::default();
+        let mut ends = EndedKeys::default();
         ends.handle_fault();
         for key in 1..=2000 {
             ends.bar_substitutes(&key.into(), key as u64);
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn a_state_is_expected_until_its_own_key_ends() {
         let key = Term::from(1);
-        let mut ends = Ends::unknown();
+        let mut ends = EndedKeys::unknown();
         ends.expect(&key, None);
         ends.bar_states(&2.into(), false);
         assert!(!ends.rule_out(&key, None));
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let ends = Ends {
+        let ends = EndedKeys {
             keys: KeySet::of_all_keys(),
             expected: [5].into(),
             has_seen_fault: true,

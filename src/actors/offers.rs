@@ -15,7 +15,7 @@
 //! | any | any | `Dropped` |
 
 use super::directory::Predecessor;
-use super::ends::Ends;
+use super::ends::EndedKeys;
 use crate::owners::wire::{Kind, Resume};
 
 /// The owner's record of the offered state's key.
@@ -23,7 +23,7 @@ pub(super) struct LocalKey<'a> {
     pub(super) actor: LocalActor<'a>,
     /// True if that actor is a substitute.
     pub(super) is_substitute: bool,
-    pub(super) ends: &'a Ends,
+    pub(super) ends: &'a EndedKeys,
 }
 
 pub(super) enum LocalActor<'a> {

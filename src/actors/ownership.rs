@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::directory::{Appendix, Directory, Drops, Predecessor};
-use super::ends::Ends;
+use super::ends::EndedKeys;
 use super::key_set::KeySet;
 use super::mailbox::{Mailbox, Rank};
 use super::offers::{LocalActor, LocalKey, Verdict, judge};
@@ -55,7 +55,7 @@ pub(super) struct Ownership {
     awaited: BTreeMap<Term, Awaited>,
     losses: KeySet,
     drops: Drops,
-    ends: Ends,
+    ends: EndedKeys,
     substitutes: Substitutes,
     /// The states that have arrived, and with which no actor has started yet.
     arrivals: Gauge,
@@ -500,7 +500,7 @@ impl Ownership {
         if stop(actors) {
             appendix.serving.insert(self.token);
         }
-        if directory == Directory::default() && appendix.ends == Ends::default() {
+        if directory == Directory::default() && appendix.ends == EndedKeys::default() {
             return Inherited::First;
         }
         Inherited::HandedOver(directory.encode(&appendix))

@@ -111,8 +111,8 @@ impl FailedStarts {
 
         let has_lasted = self.since + SUSPECT_STATE_AFTER <= now;
         // A partition that is declined for its state may be about to return to its first node, which then examines it.
-        let has_settled = self.count > 1 && declines != Some(Blame::Other);
-        let is_trial_due = has_lasted || (has_settled && self.trial.is_none());
+        let stays_here = self.count > 1 && declines != Some(Blame::Other);
+        let is_trial_due = has_lasted || (stays_here && self.trial.is_none());
         let next = if self.trial == Some(true) && has_lasted {
             Next::DropState
         } else if has_stand_in && (blame != Blame::Other || may_move_state) {

@@ -7,8 +7,8 @@ const LOGS_PREFIX: &str = "muster.history/";
 pub(crate) enum CacheKind {
     /// Independent records, which are evicted and merged key by key.
     Records,
-    /// Append-only [logs](super::operation::log). They are trimmed from their oldest records. The sides of a split append
-    /// under different keys, so the deletes of one side never concern the other's.
+    /// Append-only [logs](super::operation::log). They are trimmed from their oldest records. The sides of a split
+    /// append under different keys, so the deletes of one side never concern the other's.
     Logs,
 }
 

@@ -27,8 +27,8 @@ impl<'a> OldestSet<'a> {
         self.0.peers.is_disjoint(&other.peers) && first_start(self.0) < first_start(other)
     }
 
-    /// Returns `true` if `other` neither succeeds this set nor belongs to an older cluster. A successor in the same term
-    /// has all of this set's nodes that still run, such as the `members`.
+    /// Returns `true` if `other` neither succeeds this set nor belongs to an older cluster. A successor in the same
+    /// term has all of this set's nodes that still run, such as the `members`.
     fn displaces(&self, other: &VoterSet, members: &BTreeSet<Peer>) -> bool {
         let lacks_member = self.0.peers.intersection(members).any(|peer| !other.peers.contains(peer));
         other.term == self.0.term && lacks_member && first_start(self.0) <= first_start(other)

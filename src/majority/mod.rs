@@ -191,7 +191,7 @@ pub(crate) struct StableView {
     /// True from the loss of the majority until the members agree on a view again.
     is_healing: bool,
     /// True once this node has agreed on a view that includes another member.
-    has_company: bool,
+    has_agreed_with_peer: bool,
     /// When the members, or those that drain, last changed.
     changed_at: Duration,
     /// The time of the last input.
@@ -220,7 +220,7 @@ impl StableView {
             withdrawn_term: Term::ALONE,
             was_agreed: false,
             is_healing: false,
-            has_company: false,
+            has_agreed_with_peer: false,
             changed_at: Duration::ZERO,
             now: Duration::ZERO,
             recheck_at: None,
@@ -331,8 +331,8 @@ impl StableView {
     /// Returns `false` beside an older release, where that can take a whole grace period.
     pub(crate) fn awaits_own_vote(&self) -> bool {
         let is_voter = self.voters.term() > Term::ALONE && self.voters.installed().contains(&self.me);
-        let stays_in_company = self.seen.members.len() > 1 && !self.seen.draining.contains(&self.me);
-        !is_voter && stays_in_company && self.has_majority() && !self.has_older_member()
+        let stays_with_peers = self.seen.members.len() > 1 && !self.seen.draining.contains(&self.me);
+        !is_voter && stays_with_peers && self.has_majority() && !self.has_older_member()
     }
 
     /// Returns `true` if the members that stay would lose the majority without this node and those that drain.
@@ -597,7 +597,7 @@ impl StableView {
         self.now = now;
         let has_joined = self.seen.is_agreed || self.seen.joined_in_dispute;
         self.was_agreed |= has_joined && !self.seen.members.is_empty();
-        self.has_company |= has_joined && self.seen.members.len() > 1;
+        self.has_agreed_with_peer |= has_joined && self.seen.members.len() > 1;
         self.is_healing = !self.seen.is_agreed && (self.is_healing || !had_majority);
 
         // First the voters are brought up to date, because every later step counts among them.
@@ -667,8 +667,8 @@ impl StableView {
     /// In [`Term::ALONE`], makes the members and the absent voters the voters. Those of any cluster replace them.
     fn follow_members(&mut self) {
         let absent = self.absent_voters();
-        let has_lost_company = self.has_company && !absent.is_empty();
-        if has_lost_company {
+        let has_lost_peer = self.has_agreed_with_peer && !absent.is_empty();
+        if has_lost_peer {
             // Losing a peer with which this node has agreed begins the first term, which fixes the voters.
             return self.voters.install(self.voters.all().into_iter().cloned().collect(), Term::FIRST);
         }
@@ -744,7 +744,7 @@ impl StableView {
         } else if self.seen.is_agreed {
             // A node that has only ever been alone keeps its term, so that it adopts the voters of the first cluster
             // that it meets.
-            let has_cluster = self.has_company || proposal.term > Term::ALONE;
+            let has_cluster = self.has_agreed_with_peer || proposal.term > Term::ALONE;
             let accepts = |(peer, voting)| {
                 self.statements.accepts_agreed(peer, voting, proposal.term)
                     || self.statements.lists(peer, proposal)

@@ -1,9 +1,9 @@
 //! The rank of a line of owners, which decides between the rival states of a partition. `guide/heals.md` explains it
 //! beside the ranks of the other layers.
 //!
-//! A line begins at the start time of its first owner, in microseconds, so the older of two clusters wins. Each takeover
-//! then shifts the branch a little. Lines with a common past are therefore ranked by their takeovers, and not by a
-//! clock. A node that has only been alone moves its lines behind those of the first cluster that it meets.
+//! A line begins at the start time of its first owner, in microseconds, so the older of two clusters wins. Each
+//! takeover then shifts the branch a little. Lines with a common past are therefore ranked by their takeovers, and not
+//! by a clock. A node that has only been alone moves its lines behind those of the first cluster that it meets.
 //!
 //! ```text
 //!   wins ◀──────────────────────────────────────────────────────────────────────────────────▶ loses

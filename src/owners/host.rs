@@ -464,11 +464,11 @@ impl Host {
                 self.wake(partition);
                 answer
             }
-            Control::List { partition, origin, from } => {
+            Control::List { partition, root, from } => {
                 let page = tenant.upgrade().and_then(|tenant| tenant.list_leaving(partition, from));
                 let Some((page, next)) = page else { return encode(&Answer::Done, b"") };
                 if next.is_none() {
-                    self.table.lock().leaving_actors_mut().handle_listed(partition, origin);
+                    self.table.lock().leaving_actors_mut().handle_listed(partition, root);
                 }
                 return encode(&Answer::Listed { next }, &page);
             }
@@ -515,10 +515,10 @@ impl Host {
         let dropped = tenant.dropped_states(partition, since)?;
         let mut keys = tenant.failing_keys(partition, since);
         keys.truncate(KEYS_PER_RECEIPT);
-        // Read last. The origin is the token at which the state last lost changes. If another ownership has begun
-        // meanwhile, its origin can only show more losses.
-        let origin = self.table.lock().owned_origin(partition)?;
-        Some(encode(&Answer::Receipt(Receipt { origin, dropped }), &encode(&keys, b"")))
+        // Read last. The root is the token at which the state last lost changes. If another ownership has begun
+        // meanwhile, its root can only show more losses.
+        let root = self.table.lock().owned_root(partition)?;
+        Some(encode(&Answer::Receipt(Receipt { root, dropped }), &encode(&keys, b"")))
     }
 
     /// Passes a claimant's new grant to the table. Counts a loss if the table then drops a state that no later owner

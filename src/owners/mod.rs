@@ -125,7 +125,7 @@
 // * A *taker* is a serving node that may get partitions. Each partition has one as its *first choice*, and another as
 //   its *stand-in* if that one declines.
 // * A *grant*, or *ownership*, lasts from the acquire of a partition to its release, and is ordered by its fencing
-//   token. Its *origin* is the token with which the state began, or last lost changes.
+//   token. Its *root* is the token with which the state began, or last lost changes.
 // * A *line* is a sequence of grants, each of which continues the one before. A split can give a partition several
 //   lines, and a line's *branch* is its rank among them. A *rival* is an owner, state or actor of another line.
 // * A *claim* is the attempt of a node, the *claimant*, to get the next grant. A *demand* is a repeated claim that also

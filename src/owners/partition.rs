@@ -79,7 +79,7 @@ impl<'a> Claim<'a> {
         if let Some(merge) = merge {
             // The list of the leaving actors has been lost with its owner, so their nodes are asked for them.
             if choice.kind == Kind::Lost && choice.rivals.is_empty() {
-                for (holder, theirs) in self.gather_lists(choice.grant.origin).await? {
+                for (holder, theirs) in self.gather_lists(choice.grant.root).await? {
                     let losers = merge(&mut state, &holder, &theirs);
                     self.dismiss(&holder, &losers).await?;
                 }
@@ -100,14 +100,14 @@ impl<'a> Claim<'a> {
     }
 
     /// Returns the pages of the lists of leaving actors, each with its node. Returns `None` if an answer is
-    /// missing, because that node may count its actors as listed by `origin`.
-    async fn gather_lists(&self, origin: u64) -> Option<Vec<(Peer, Bytes)>> {
+    /// missing, because that node may count its actors as listed by `root`.
+    async fn gather_lists(&self, root: u64) -> Option<Vec<(Peer, Bytes)>> {
         let driver = &self.host.driver;
         let mut nodes: Vec<Peer> = self.members.routes.keys().cloned().collect();
         nodes.push(driver.node.me().clone());
         nodes.retain(|peer| supports(driver, &peer.node, Capability::ActorLists));
         let answers = gather(&driver.runtime, nodes.clone(), |peer| {
-            fetch_list(self.host.clone(), peer.clone(), self.partition, origin)
+            fetch_list(self.host.clone(), peer.clone(), self.partition, root)
         });
         let answers = answers.await;
         if answers.len() < nodes.len() {
@@ -194,11 +194,11 @@ impl<'a> Claim<'a> {
 }
 
 /// Returns the pages of `holder`'s list of leaving actors, or `None` if it has not answered.
-async fn fetch_list(host: Arc<Host>, holder: Peer, partition: u32, origin: u64) -> Option<Vec<Bytes>> {
+async fn fetch_list(host: Arc<Host>, holder: Peer, partition: u32, root: u64) -> Option<Vec<Bytes>> {
     let mut pages = Vec::new();
     let mut from = ActorId::default();
     loop {
-        let (answer, page) = host.ask(&holder, &Control::List { partition, origin, from }).await;
+        let (answer, page) = host.ask(&holder, &Control::List { partition, root, from }).await;
         pages.push(page);
         match answer {
             Answer::Done => return Some(Vec::new()),

@@ -18,7 +18,7 @@ use super::name::Flavor;
 use super::placement::{Placement, Share};
 use super::renewal;
 use super::roster::{MemberRoutes, OwnState, Route};
-use super::table::{Facts, Table};
+use super::table::{MembershipFacts, Table};
 use super::wire::{Answer, Control, Link, REPORTS_PER_MESSAGE, Standing, Tenancy};
 use crate::cache::PartitionId;
 use crate::majority::Mandate;
@@ -182,13 +182,13 @@ impl Watcher {
     fn read_inputs(&self, now: Duration) -> Inputs {
         let host = &self.host;
         let me = host.driver.node.me();
-        let has_met = host.table.lock().has_met();
+        let knows_all_owners = host.table.lock().knows_all_owners();
         // Read before the cache, which gets a node's goodbye before its connection ends. A node that has shut down is
         // therefore never mistaken for one that is missing.
         let connected = host.driver.node.with_published(|published| published.connected.to_vec());
         let (cache, is_outvoted) = host.cache.inspect(PartitionId::new(0), |node| node.membership());
         // Read after the cache, so that it covers every departure that the cache shows.
-        let misses_nodes = !has_met && may_miss_owners(host);
+        let misses_nodes = !knows_all_owners && may_miss_owners(host);
         let mut links = Vec::new();
         for connection in connected {
             if cache.live.contains(&connection.peer) {
@@ -211,7 +211,7 @@ impl Watcher {
     }
 
     /// Feeds the roster, and returns the facts and the end of this node's lease.
-    fn derive_facts(&mut self, inputs: &Inputs, now: Duration) -> (Facts, Option<Duration>) {
+    fn derive_facts(&mut self, inputs: &Inputs, now: Duration) -> (MembershipFacts, Option<Duration>) {
         let host = &self.host;
         let me = host.driver.node.me();
         let mut roster = host.roster.lock();
@@ -228,7 +228,7 @@ impl Watcher {
         // The scope's nodes do not agree on a view while a link is missing, so the members' agreement counts instead.
         let has_agreed =
             lacks_links && roster.is_agreed() && members.len() + 1 >= host.driver.config.min_nodes;
-        let mut facts = Facts {
+        let mut facts = MembershipFacts {
             members_hash: roster.hash(),
             complete: roster.is_complete(),
             has_joined: inputs.has_joined || has_agreed,

@@ -32,7 +32,7 @@ pub(crate) struct Grant {
     /// The rank of this line of owners. Of two rival states, that with the lower branch continues.
     pub(crate) branch: Branch,
     /// The token with which the state began, or last lost changes.
-    pub(crate) origin: u64,
+    pub(crate) root: u64,
     pub(crate) owner: Peer,
 }
 
@@ -176,8 +176,8 @@ pub(crate) struct Resume {
 /// lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Receipt {
-    /// The origin of the owner's grant.
-    pub(crate) origin: u64,
+    /// The root of the owner's grant.
+    pub(crate) root: u64,
     /// The number of moved actors whose states were dropped since the token in the question.
     pub(crate) dropped: u64,
 }
@@ -230,9 +230,9 @@ pub(crate) enum Control {
     /// Tells the owner that its side, which took over from the branch `before` as a minority, is now the majority.
     /// Needs the capability `ActorTurns`.
     Promote { partition: u32, before: Branch },
-    /// Asks for a page of the receiver's leaving actors, with which the sender begins a state of this `origin`. The answer
-    /// is `Listed`, or `Done` if there is no list. Needs the capability `ActorLists`.
-    List { partition: u32, origin: u64, from: ActorId },
+    /// Asks for a page of the receiver's leaving actors, with which the sender begins a state of this `root`. The
+    /// answer is `Listed`, or `Done` if there is no list. Needs the capability `ActorLists`.
+    List { partition: u32, root: u64, from: ActorId },
 }
 
 /// The reply to a [`Control`].
@@ -367,7 +367,7 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let owner = Peer::new(NodeId::new("a").unwrap(), Incarnation::new(7).unwrap());
-        let grant = Grant { token: 9, branch: Branch::begun_at(8), origin: 6, owner: owner.clone() };
+        let grant = Grant { token: 9, branch: Branch::begun_at(8), root: 6, owner: owner.clone() };
         let report = Report { grant: None, kept: Some((grant.clone(), Kind::Partial)) };
         let requests = [
             Control::Claim { partition: 1, members: 2, demand: true },

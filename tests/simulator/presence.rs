@@ -49,13 +49,13 @@ fn a_group_that_fills_as_a_split_heals_is_reported() {
     assert!(run(&Options::new(1_798_323_716)).is_ok());
 }
 
-// Catches: a former witness that lets go of a tenure before the next one has it.
+// Catches: a former backup that lets go of a tenure before the next one has it.
 #[test]
-fn a_crash_while_the_witness_changes_loses_no_vacancy() {
+fn a_crash_while_the_backup_changes_loses_no_vacancy() {
     assert!(run(&Options::new(1_798_331_742)).is_ok());
 }
 
-// Catches: an owner that is cut off from the last stream, and tells its former witness to forget the tenure.
+// Catches: an owner that is cut off from the last stream, and tells its former backup to forget the tenure.
 #[test]
 fn a_cut_while_streams_close_loses_no_vacancy() {
     assert!(run(&Options::new(1_798_558_538)).is_ok());

@@ -312,7 +312,7 @@ impl Replica {
 
     /// Handles the announcement of an effective config. A non-owner that holds a replica answers with its
     /// position, so that the primary merges or releases it.
-    pub(super) fn on_announce(&mut self, from: &Peer, config: Config, settled: bool, ctx: Context<'_>) {
+    pub(super) fn on_announce(&mut self, from: &Peer, config: Config, in_place: bool, ctx: Context<'_>) {
         if !config.is_sound() || config.epoch.primary != *from {
             return;
         }
@@ -327,7 +327,7 @@ impl Replica {
         // This includes a follower whose stream was closed before it delivered anything.
         let holds = self.whole || matches!(&self.role, Role::Following(_));
         let offering = self.offer.as_ref().is_some_and(|offer| offer.epoch == config.epoch);
-        if holds && !config.owners.contains(ctx.me) && (settled || !same_primary) && !offering {
+        if holds && !config.owners.contains(ctx.me) && (in_place || !same_primary) && !offering {
             self.send_position(from);
         }
     }

@@ -102,20 +102,20 @@ impl Log {
 
     /// Returns true if the log is worth retaining for a node that is not an owner. Otherwise it only needs
     /// the writes that some owner lacks.
-    fn is_retained(&self, settled: Option<&Epoch>, max_bytes: usize) -> bool {
+    fn is_retained(&self, steady_epoch: Option<&Epoch>, max_bytes: usize) -> bool {
         let first = self.start.as_ref().or(self.entries.front().map(|entry| &entry.version));
         // Useful to a returning owner of an earlier epoch, or to a learner whose link broke.
-        let reaches_back = first.is_some_and(|first| Some(&first.epoch) != settled);
+        let reaches_back = first.is_some_and(|first| Some(&first.epoch) != steady_epoch);
         let fills_a_new_copy = self.start.is_none() && self.bytes as u64 <= SMALL_PARTITION_BYTES;
         (reaches_back || fills_a_new_copy) && self.bytes <= max_bytes / RETENTION_DIVISOR
     }
 
     /// Evicts the entries up to the sequence number `all_have`, which all owners have, unless the log [is
-    /// retained](Log::is_retained). `settled` is the primary's current epoch, or `None` if other nodes are known to be
-    /// about to become owners.
-    pub(super) fn evict_through(&mut self, all_have: u64, settled: Option<&Epoch>, max_bytes: usize) {
+    /// retained](Log::is_retained). `steady_epoch` is the primary's current epoch, or `None` if other nodes are known
+    /// to be about to become owners.
+    pub(super) fn evict_through(&mut self, all_have: u64, steady_epoch: Option<&Epoch>, max_bytes: usize) {
         let is_replicated = |oldest: &LogEntry| oldest.version.seq <= all_have;
-        while self.entries.front().is_some_and(is_replicated) && !self.is_retained(settled, max_bytes) {
+        while self.entries.front().is_some_and(is_replicated) && !self.is_retained(steady_epoch, max_bytes) {
             self.evict_oldest();
         }
         if self.entries.capacity() > MIN_CAPACITY.max(16 * self.entries.len()) {

@@ -14,7 +14,7 @@
 //! These add to the terms in `cache/mod.rs`.
 //!
 //! * A [`Config`] is *effective* once no older primary can commit and a majority of its owners has every earlier write.
-//!   The owners are *settled* when they are exactly the wanted ones, and all are active.
+//!   The owners are *in place* when they are exactly the wanted ones, and all are active.
 //! * A *candidate* wants to begin an epoch as primary. In an *inquiry*, it asks every member to *promise* that epoch:
 //!   to accept nothing older. A *nomination* lets a node inquire although it is not first in line. A primary hands the
 //!   partition over to its *successor*.
@@ -299,9 +299,9 @@ impl Replica {
 
     /// Returns true if this node is the primary and the owners are exactly the wanted ones, all active.
     #[cfg(test)]
-    pub(crate) fn is_settled(&self) -> bool {
+    pub(crate) fn has_owners_in_place(&self) -> bool {
         match &self.role {
-            Role::Leading(leading) => leading.settled,
+            Role::Leading(leading) => leading.in_place,
             Role::Idle | Role::Following(_) => false,
         }
     }
@@ -439,7 +439,7 @@ impl Replica {
             M::Reject { epoch, promised, config, effective } => {
                 self.on_reject(&epoch, &promised, config, effective, ctx);
             }
-            M::Announce { config, settled } => self.on_announce(from, config, settled, ctx),
+            M::Announce { config, settled: in_place } => self.on_announce(from, config, in_place, ctx),
             M::Release { epoch } => self.on_release(from, &epoch, ctx),
             M::Want { epoch, lineage, end } => self.on_want(from, epoch, lineage, end, ctx),
             M::Offer { epoch, number, entries, last } => {

@@ -50,9 +50,9 @@ pub(super) struct Leading {
     /// True once any config of this leadership has been effective. It stays true during a reconfiguration.
     pub(super) serving: bool,
     /// True if the owners are exactly the wanted ones, and all are active.
-    pub(super) settled: bool,
+    pub(super) in_place: bool,
     pub(super) streams: BTreeMap<Peer, Stream>,
-    /// The members that were sent this config, each with the `settled` flag that was sent.
+    /// The members that were sent this config, each with the `in_place` flag that was sent.
     pub(super) announced: BTreeMap<Peer, bool>,
     pub(super) waiters: Waiters,
     /// Set from a change of epoch with waiting writes until the new config is effective.
@@ -79,7 +79,7 @@ impl Leading {
             since,
             effective: false,
             serving: false,
-            settled: false,
+            in_place: false,
             streams: BTreeMap::new(),
             announced: BTreeMap::new(),
             waiters: Waiters::default(),
@@ -94,11 +94,11 @@ impl Leading {
         }
     }
 
-    /// Returns true in the steady state: the owners are settled, this node is the ring's first owner, and no
+    /// Returns true in the steady state: the owners are in place, this node is the ring's first owner, and no
     /// hand-over or merge is in progress. An acknowledgement can then only commit writes and open the send
     /// window.
     pub(super) fn is_steady(&self, wanted: &[Peer], me: &Peer) -> bool {
-        self.settled && !self.hand_over.is_running() && self.merges.is_empty() && wanted.first() == Some(me)
+        self.in_place && !self.hand_over.is_running() && self.merges.is_empty() && wanted.first() == Some(me)
     }
 
     /// Returns true if the primary accepts operations now.
@@ -220,7 +220,7 @@ impl Replica {
         leading.config = config.clone();
         leading.since = since;
         leading.effective = false;
-        leading.settled = false;
+        leading.in_place = false;
         leading.renew = false;
         leading.announced.clear();
         // Offers are tied to the epoch that ends, so the merges restart.
@@ -310,24 +310,28 @@ impl Replica {
         }
     }
 
-    /// Announces an effective config to each reachable member, and again once the owners are settled.
+    /// Announces an effective config to each reachable member, and again once the owners are in place.
     fn announce(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         if !leading.effective {
             return;
         }
         let config = leading.config.clone();
-        let settled = leading.settled;
+        let in_place = leading.in_place;
         let mut to = Vec::new();
         for peer in ctx.members.live.iter().filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer)) {
             let announced = leading.announced.get(peer);
-            if announced.is_none() || (settled && announced == Some(&false)) {
-                leading.announced.insert(peer.clone(), settled);
+            if announced.is_none() || (in_place && announced == Some(&false)) {
+                leading.announced.insert(peer.clone(), in_place);
                 to.push(peer.clone());
             }
         }
         for peer in to {
-            self.send(&peer, Lane::Control, ReplicaMessage::Announce { config: config.clone(), settled });
+            self.send(
+                &peer,
+                Lane::Control,
+                ReplicaMessage::Announce { config: config.clone(), settled: in_place },
+            );
         }
     }
 

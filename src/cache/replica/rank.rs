@@ -118,7 +118,8 @@ impl EpochRank {
         Self(incarnation.get() % INCARNATION_LIMIT + uptime.min(UPTIME_LIMIT))
     }
 
-    /// Returns the rank of a new partition that all of several nodes have adopted. `self` is its primary's initial rank.
+    /// Returns the rank of a new partition that all of several nodes have adopted. `self` is its primary's initial
+    /// rank.
     pub(crate) fn established(self, beginning: Beginning) -> Self {
         let lead = match beginning {
             Beginning::WithoutFounder => ESTABLISHED_WITHOUT_FOUNDER,
@@ -146,8 +147,8 @@ impl EpochRank {
         Self(self.0.saturating_add(STRIDE))
     }
 
-    /// Returns the rank after a stride. It goes one multiple further for each epoch since the last stride. A primary that
-    /// is cut off just as it strides then stays far behind its successor, which strides from a later epoch.
+    /// Returns the rank after a stride. It goes one multiple further for each epoch since the last stride. A primary
+    /// that is cut off just as it strides then stays far behind its successor, which strides from a later epoch.
     pub(crate) fn after_stride(self, stride: Stride) -> Self {
         let multiples = self.0 / STRIDE + self.epochs_since_stride() + 1;
         let short = multiples.saturating_mul(STRIDE);
@@ -157,8 +158,8 @@ impl EpochRank {
         }
     }
 
-    /// Returns the target that an older cluster must pass, if `self` is the highest rank in either cluster. It is a round
-    /// number, so that nodes which know slightly different ranks choose the same.
+    /// Returns the target that an older cluster must pass, if `self` is the highest rank in either cluster. It is a
+    /// round number, so that nodes which know slightly different ranks choose the same.
     pub(crate) fn overtaking_target(self) -> Self {
         Self((self.capped().0 + 2 * CLUSTER_LEAD).next_multiple_of(CLUSTER_LEAD))
     }

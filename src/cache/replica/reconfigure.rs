@@ -120,7 +120,7 @@ impl Replica {
         let replacement = self.replacement_after_detour(ctx);
         let end = self.store.applied();
         let Role::Leading(leading) = &mut self.role else { return false };
-        leading.settled = false;
+        leading.in_place = false;
         if !leading.effective || leading.hand_over.is_running() || !may_succeed(Some(&leading.config), ctx) {
             return false;
         }
@@ -152,11 +152,11 @@ impl Replica {
         }
         let has_all = |some: &[Peer], of: &[Peer]| of.iter().all(|peer| some.contains(peer));
         if has_all(&target, owners) && has_all(owners, &target) && !leading.renew {
-            let settled = all_ready && self.wanted.contains(ctx.me) && owners.iter().all(ready);
-            if settled {
+            let in_place = all_ready && self.wanted.contains(ctx.me) && owners.iter().all(ready);
+            if in_place {
                 self.outputs.mark_changed();
             }
-            leading.settled = settled;
+            leading.in_place = in_place;
             // The partition is not stalled. An `accept_loss` must not carry over to a later stall.
             leading.accept_loss = false;
             self.outputs.end_stall();

@@ -236,7 +236,7 @@ impl Replica {
             let kept = peers.contains(&peer);
             if !kept {
                 // The peer may have built a replica since its last `Announce`. Announce again once the owners
-                // are settled, so that it asks to be released.
+                // are in place, so that it asks to be released.
                 announced.insert(peer.clone(), false);
             }
             kept
@@ -306,7 +306,7 @@ impl Replica {
                 {
                     stream.phase = Phase::Witness;
                     stream.whole = false;
-                    if whole && leading.settled {
+                    if whole && leading.in_place {
                         self.send(from, Lane::Bulk, ReplicaMessage::Release { epoch: epoch.clone() });
                     }
                 } else {
@@ -321,13 +321,13 @@ impl Replica {
                 leading.merges.insert(from.clone(), IncomingMerge::new(header));
             }
             // All wanted owners are active, so this replica is not needed.
-            None if leading.settled => {
+            None if leading.in_place => {
                 let epoch = epoch.clone();
                 // Use the stream's lane, so that the release cannot overtake a later stream.
                 self.send(from, Lane::Bulk, ReplicaMessage::Release { epoch });
             }
             None => {
-                // Announce again once the owners are settled; the peer then repeats its position.
+                // Announce again once the owners are in place; the peer then repeats its position.
                 leading.announced.insert(from.clone(), false);
             }
         }

@@ -143,8 +143,8 @@ impl Replica {
         if let Role::Leading(leading) = &self.role
             && let Some(all_have) = self.stream_watermark(ctx).map(|all_have| all_have.seq)
         {
-            let settled = leading.settled.then_some(&leading.config.epoch);
-            self.log.evict_through(all_have, settled, ctx.config.max_log_bytes);
+            let steady_epoch = leading.in_place.then_some(&leading.config.epoch);
+            self.log.evict_through(all_have, steady_epoch, ctx.config.max_log_bytes);
         }
     }
 
@@ -152,7 +152,7 @@ impl Replica {
     /// node that has been given up gets a snapshot when it returns.
     pub(super) fn unneeded_log(&self, ctx: Context<'_>) -> Option<u64> {
         let all_have = match &self.role {
-            Role::Leading(leading) if leading.settled => self.stream_watermark(ctx),
+            Role::Leading(leading) if leading.in_place => self.stream_watermark(ctx),
             Role::Following(following) if following.incoming.is_none() => following.all_have.as_ref(),
             Role::Leading(_) | Role::Following(_) | Role::Idle => None,
         };

@@ -206,14 +206,14 @@ impl Feed {
                 let mark = Mark { epoch: batch.epoch, offset: window.end().next() };
                 window.push(mark, Content::published(payload), now);
             }
-            return self.settle(before, now);
+            return self.take_early(before, now);
         }
         let has_rival = self.early.insert(batch);
         if has_rival {
             // Two batches begin at one offset, so they may be from different sides of a split.
             self.disturb(now);
         }
-        self.settle(before, now);
+        self.take_early(before, now);
     }
 
     /// Drops the messages of the window that are too old to be served.
@@ -235,7 +235,7 @@ impl Feed {
 
     /// Moves the batches that follow the window into it, and times the remaining hole. `before` is the end of
     /// the window before the current input.
-    fn settle(&mut self, before: Option<Mark>, now: Duration) {
+    fn take_early(&mut self, before: Option<Mark>, now: Duration) {
         let ignores_order = self.rules.breaks(Mutation::ArrivalOrder);
         while let Some(window) = &mut self.window
             && !self.early.is_empty()
@@ -322,7 +322,7 @@ impl Feed {
             self.head = head;
             self.subscribers.wake_idle();
         }
-        self.settle(before, now);
+        self.take_early(before, now);
         if !self.last_read_was_check {
             self.subscribers.sweep_past(page);
         } else if self.is_behind_head() {

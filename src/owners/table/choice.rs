@@ -63,9 +63,9 @@ impl Reports {
             None if config.rules.breaks(Mutation::SilentLoss) => Kind::First,
             None => Kind::Lost,
         };
-        // A new origin shows the earlier owners that changes were lost.
-        let origin = match best_grant {
-            Some(grant) if is_intact && kind != Kind::Lost => grant.origin,
+        // A new root shows the earlier owners that changes were lost.
+        let root = match best_grant {
+            Some(grant) if is_intact && kind != Kind::Lost => grant.root,
             Some(_) | None => token,
         };
         let branch = self.next_branch(best_grant, token, ranking);
@@ -76,7 +76,7 @@ impl Reports {
         let mut rivals: Vec<Grant> =
             best_grant.into_iter().flat_map(|best| self.rivals_of(best)).cloned().collect();
         rivals.sort_by_key(|rival| (rival.branch, Reverse(rival.token)));
-        Choice { grant: Grant { token, branch, origin, owner }, kind, source, rivals }
+        Choice { grant: Grant { token, branch, root, owner }, kind, source, rivals }
     }
 
     /// Returns the branch of the grant with `token`. `best` is the grant of the best state that a node has.
@@ -143,7 +143,7 @@ impl Reports {
     }
 
     fn rivals_of(&self, grant: &Grant) -> impl Iterator<Item = &Grant> {
-        let has_diverged = |other: &&Grant| other.branch != grant.branch || other.origin != grant.origin;
+        let has_diverged = |other: &&Grant| other.branch != grant.branch || other.root != grant.root;
         self.states().map(|(other, _)| other).filter(has_diverged)
     }
 }
@@ -169,7 +169,7 @@ mod tests {
     fn a_minoritys_takeover_counts_once_whichever_node_claims() {
         let forked = BRANCH.after_empty_minority();
         let report = |branch| {
-            let grant = Grant { token: 2_000_000, branch, origin: 1_000_000, owner: peer("missing") };
+            let grant = Grant { token: 2_000_000, branch, root: 1_000_000, owner: peer("missing") };
             Report { grant: Some(grant), kept: None }
         };
         let reports = Reports::new(vec![report(forked), report(BRANCH)]);

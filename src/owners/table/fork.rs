@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{Facts, track_since};
+use super::{MembershipFacts, track_since};
 use crate::majority::Voters;
 use crate::owners::branch::Branch;
 use crate::owners::wire::Grant;
@@ -61,7 +61,13 @@ impl Fork {
         }
     }
 
-    pub(super) fn handle_facts(&mut self, me: &Peer, before: &Facts, facts: &Facts, now: Duration) {
+    pub(super) fn handle_facts(
+        &mut self,
+        me: &Peer,
+        before: &MembershipFacts,
+        facts: &MembershipFacts,
+        now: Duration,
+    ) {
         self.has_lost_member |= before.members.keys().any(|peer| facts.missing.contains(peer));
         self.replaced.retain(|peer| !facts.members.contains_key(peer));
         let is_present = |voter: &Peer| voter == me || facts.members.contains_key(voter);
@@ -100,12 +106,12 @@ mod tests {
         let mut roster = Roster::new(peer("a"), &ServiceConfig::new("service"));
         roster.handle_links(links, |_| false, OwnState::default(), Duration::ZERO);
         let missing = OTHERS.into_iter().filter(|name| !names.contains(name)).map(peer).collect();
-        let facts = Facts { members: roster.routes(), missing, ..Facts::default() };
-        fork.handle_facts(&peer("a"), &Facts::default(), &facts, Duration::ZERO);
+        let facts = MembershipFacts { members: roster.routes(), missing, ..MembershipFacts::default() };
+        fork.handle_facts(&peer("a"), &MembershipFacts::default(), &facts, Duration::ZERO);
     }
 
     fn reported_branch(fork: &Fork, owner: &str) -> Branch {
-        let mut grant = Grant { token: 2_000_000, branch: BRANCH, origin: 1_000_000, owner: peer(owner) };
+        let mut grant = Grant { token: 2_000_000, branch: BRANCH, root: 1_000_000, owner: peer(owner) };
         fork.rank(&mut grant);
         grant.branch
     }

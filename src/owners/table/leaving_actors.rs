@@ -13,14 +13,14 @@ struct Leaving {
     count: usize,
     /// The number of these actors that still run.
     stopping: usize,
-    /// An origin after their ownership whose state is known to list them.
+    /// A root after their ownership whose state is known to list them.
     listed_by: Option<u64>,
 }
 
 impl Leaving {
     /// Returns `true` if the state of `grant` lists these actors of the ownership with `token`.
     fn is_listed(&self, token: u64, grant: &Grant) -> bool {
-        grant.origin <= token || self.listed_by == Some(grant.origin)
+        grant.root <= token || self.listed_by == Some(grant.root)
     }
 }
 
@@ -82,11 +82,11 @@ impl LeavingActors {
         }
     }
 
-    /// Records that a state with this `origin` lists all leaving actors of the partition.
-    pub(crate) fn handle_listed(&mut self, partition: u32, origin: u64) {
+    /// Records that a state with this `root` lists all leaving actors of the partition.
+    pub(crate) fn handle_listed(&mut self, partition: u32, root: u64) {
         let Some(ownerships) = self.0.get_mut(&partition) else { return };
         for leaving in ownerships.values_mut() {
-            leaving.listed_by = Some(origin);
+            leaving.listed_by = Some(root);
         }
     }
 
@@ -94,8 +94,8 @@ impl LeavingActors {
     pub(super) fn pass_list(&mut self, partition: u32, from: &Grant, to: &Grant) {
         let Some(ownerships) = self.0.get_mut(&partition) else { return };
         for (token, leaving) in ownerships.iter_mut() {
-            if *token == from.token || leaving.listed_by == Some(from.origin) {
-                leaving.listed_by = Some(to.origin);
+            if *token == from.token || leaving.listed_by == Some(from.root) {
+                leaving.listed_by = Some(to.root);
             }
         }
     }

@@ -26,7 +26,7 @@
 //! * A node that knows of no owner claims nothing while its scope misses nodes, because these may be the majority.
 //! * A released state is dropped only for a later grant whose claim has asked this node, so that its owner has the
 //!   state or has ruled it out by its [`Branch`]. Leaving actors go only to such an owner.
-//! * A state that has lost changes gets a new origin, so that a [receipt](super::receipt) shows the loss.
+//! * A state that has lost changes gets a new root, so that a [receipt](super::receipt) shows the loss.
 //! * An owner that may not know of the actors which are still stopping on a node gets no support from that node.
 //! * Tokens come from a hybrid logical clock, which every report and grant advances.
 //!
@@ -64,12 +64,12 @@ use clock::HybridClock;
 use fork::Fork;
 use leaving_actors::LeavingActors;
 use ranking::Ranking;
-use returns::Returns;
+use returns::ReturningNodes;
 use slot::{Handed, Recipient, Slot};
 
 /// The table's input: the service's members and this node's standing among them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Facts {
+pub(super) struct MembershipFacts {
     pub(super) members: MemberRoutes,
     pub(super) members_hash: u64,
     /// The former members that may still be running.
@@ -80,7 +80,7 @@ pub(super) struct Facts {
     pub(super) complete: bool,
     /// True once the nodes have agreed on a view with this one.
     pub(super) has_joined: bool,
-    /// True if the scope misses a node that may be running. Needed only until [`Table::has_met`] holds.
+    /// True if the scope misses a node that may be running. Needed only until [`Table::knows_all_owners`] holds.
     pub(super) misses_nodes: bool,
     pub(super) minority: bool,
     /// The voters of which this side is a minority, if it is one.
@@ -103,7 +103,7 @@ pub(super) struct Facts {
     pub(super) share: Share,
 }
 
-impl Facts {
+impl MembershipFacts {
     /// Returns `true` if this node is in the majority, has a lease, and is not excluded.
     fn may_own(&self) -> bool {
         !self.minority && !self.lease_expired && !self.excluded
@@ -148,7 +148,7 @@ pub(super) struct Support {
 pub(crate) struct Table {
     me: Peer,
     config: ServiceConfig,
-    facts: Facts,
+    facts: MembershipFacts,
     cut_off_since: Option<Duration>,
     /// The end of this node's lease, as of the last time that it was not cut off. `None` if the other nodes are not
     /// known to wait for that end.
@@ -157,12 +157,12 @@ pub(crate) struct Table {
     /// True while this node may make and support claims.
     eligible: bool,
     /// True once this node has met an owner, or has ruled out that there is one.
-    has_met: bool,
+    knows_all_owners: bool,
     /// The time since which this node has known its view, so that only missing nodes can hide an owner from it.
     knows_view_since: Option<Duration>,
     minority_since: Option<Duration>,
     ranking: Ranking,
-    returns: Returns,
+    returns: ReturningNodes,
     clock: HybridClock,
     slots: BTreeMap<u32, Slot>,
     leaving_actors: LeavingActors,
@@ -187,20 +187,20 @@ impl Table {
             granted: Granted::new(&config),
             me,
             config,
-            facts: Facts::default(),
+            facts: MembershipFacts::default(),
             cut_off_since: None,
             lease_end: None,
             eligible: false,
-            has_met: false,
+            knows_all_owners: false,
             knows_view_since: None,
             minority_since: None,
             ranking: Ranking::default(),
             leaving_actors: LeavingActors::default(),
-            returns: Returns::default(),
+            returns: ReturningNodes::default(),
         }
     }
 
-    pub(super) fn facts(&self) -> &Facts {
+    pub(super) fn facts(&self) -> &MembershipFacts {
         &self.facts
     }
 
@@ -213,8 +213,8 @@ impl Table {
     }
 
     /// Returns `true` once this node has met an owner, or has ruled out that there is one.
-    pub(super) fn has_met(&self) -> bool {
-        self.has_met
+    pub(super) fn knows_all_owners(&self) -> bool {
+        self.knows_all_owners
     }
 
     /// Returns `true` if this node owns the partition through a minority's takeover, and its side has not been the
@@ -330,10 +330,10 @@ impl Table {
         owners.any(|owner| self.facts.has_taker || !is_member(owner))
     }
 
-    /// Returns the origin of the grant under which this node owns the partition.
-    pub(super) fn owned_origin(&self, partition: u32) -> Option<u64> {
+    /// Returns the root of the grant under which this node owns the partition.
+    pub(super) fn owned_root(&self, partition: u32) -> Option<u64> {
         let grant = self.slots.get(&partition)?.owned_grant()?;
-        Some(grant.origin)
+        Some(grant.root)
     }
 
     /// Returns `true` while this node owns a partition that should move, or an actor of a released one still runs.
@@ -356,7 +356,7 @@ impl Table {
 
     /// Returns `true` while `require_majority` keeps this node from beginning, because its scope may hide the owners.
     pub(super) fn awaits_scope(&self) -> bool {
-        !self.has_met && self.facts.misses_nodes && self.config.require_majority
+        !self.knows_all_owners && self.facts.misses_nodes && self.config.require_majority
     }
 
     /// Returns the partitions that this node must run to pass its `started` check, or `None` until it knows the
@@ -392,7 +392,7 @@ impl Table {
 
     /// Returns `true` if this node is eligible and owns its share.
     fn is_at_rest(&self) -> bool {
-        let is_owned = |partition: &u32| self.owned_origin(*partition).is_some();
+        let is_owned = |partition: &u32| self.owned_root(*partition).is_some();
         self.eligible && self.facts.share.wanted.iter().all(is_owned)
     }
 
@@ -507,7 +507,7 @@ impl Table {
 // Inputs.
 impl Table {
     /// Handles the current facts, also if only the time has changed. Returns `true` if a decision may have changed.
-    pub(super) fn handle_facts(&mut self, facts: Facts, now: Duration) -> bool {
+    pub(super) fn handle_facts(&mut self, facts: MembershipFacts, now: Duration) -> bool {
         if self.is_at_rest() {
             self.ranking.handle_share_owned();
         }
@@ -517,9 +517,10 @@ impl Table {
         }
         track_since(&mut self.minority_since, facts.minority, now);
         self.granted.handle_peers(facts.members.keys(), &facts.missing, now);
-        self.update_has_met(&facts, now);
+        self.update_knows_all_owners(&facts, now);
 
-        let eligible = self.has_met && facts.complete && facts.may_own() && self.granted.have_ended(now);
+        let eligible =
+            self.knows_all_owners && facts.complete && facts.may_own() && self.granted.have_ended(now);
         if eligible {
             self.ranking.handle_eligible(&facts);
         }
@@ -542,7 +543,7 @@ impl Table {
     }
 
     /// Handles the end of a time in the minority. `facts` are the new ones.
-    fn handle_majority(&mut self, facts: &Facts, now: Duration) {
+    fn handle_majority(&mut self, facts: &MembershipFacts, now: Duration) {
         // After an outage the links return one by one, so the other nodes get the time to return too.
         self.granted.wait_again_for(facts.absent(), now);
 
@@ -579,10 +580,10 @@ impl Table {
 
     /// Decides whether this node knows enough to claim: it has heard of an owner, its scope misses no node that could
     /// hide one, or it has waited `minority_grace` for the missing nodes and needs no majority.
-    fn update_has_met(&mut self, facts: &Facts, now: Duration) {
+    fn update_knows_all_owners(&mut self, facts: &MembershipFacts, now: Duration) {
         let knows_view = facts.complete && facts.has_joined;
         track_since(&mut self.knows_view_since, knows_view, now);
-        if self.has_met {
+        if self.knows_all_owners {
             return;
         }
         let knows_owner = self.slots.values().any(|slot| slot.latest().is_some());
@@ -590,7 +591,8 @@ impl Table {
         if (knows_owner || knows_view) && !facts.misses_nodes {
             self.ranking.handle_full_start(&self.me);
         }
-        self.has_met = knows_owner || sees_all_nodes || self.has_grace_expired(self.knows_view_since, now);
+        self.knows_all_owners =
+            knows_owner || sees_all_nodes || self.has_grace_expired(self.knows_view_since, now);
     }
 
     /// Handles the current end of this node's lease. Call it after [`Table::handle_facts`].
@@ -656,7 +658,7 @@ impl Table {
         let Some(slot) = self.slots.get_mut(&partition) else { return Answer::Done };
         if let Some(taken) = slot.handle_announce(&grant) {
             match self.config.name.flavor {
-                Flavor::Partitions => slot.add_handed(grant.token, taken.origin),
+                Flavor::Partitions => slot.add_handed(grant.token, taken.root),
                 // The state only lists the actors. Their own states count as they arrive.
                 Flavor::Actors => self.leaving_actors.pass_list(partition, &taken, &grant),
             }
@@ -729,7 +731,7 @@ impl Table {
     /// Records that a state has arrived at the owner with the grant `taker`, from which a receipt is now awaited.
     pub(super) fn handle_state_taken(&mut self, partition: u32, taker: &Grant) {
         if let Some(slot) = self.slots.get_mut(&partition) {
-            slot.add_handed(taker.token, taker.origin);
+            slot.add_handed(taker.token, taker.root);
         }
     }
 }
@@ -789,7 +791,7 @@ impl Table {
         if self.leaving_actors.has_unlisted(partition, grant) {
             return None;
         }
-        let token = if self.config.rules.breaks(Mutation::KeepToken) { grant.origin } else { grant.token };
+        let token = if self.config.rules.breaks(Mutation::KeepToken) { grant.root } else { grant.token };
         let state = slot.acquire(must_yield)?;
         Some(Acquired { partition: PartitionId::new(partition), token, state })
     }

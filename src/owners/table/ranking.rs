@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Facts;
+use super::MembershipFacts;
 use super::fork::Fork;
 use crate::owners::branch::Branch;
 use crate::owners::wire::{Grant, Report};
@@ -59,7 +59,12 @@ impl Ranking {
 
     /// Returns `true` if this side is a minority that has taken over, as far as the partition is concerned. `owned` is
     /// the grant under which this node owns it.
-    pub(super) fn runs_as_minority(&self, partition: u32, owned: Option<&Grant>, facts: &Facts) -> bool {
+    pub(super) fn runs_as_minority(
+        &self,
+        partition: u32,
+        owned: Option<&Grant>,
+        facts: &MembershipFacts,
+    ) -> bool {
         match &self.fork {
             Some(fork) => owned.is_some_and(|grant| fork.has_begun(partition, grant.branch)),
             None => facts.has_forked_member && !self.has_been_unforked,
@@ -94,8 +99,8 @@ impl Ranking {
     pub(super) fn handle_facts(
         &mut self,
         me: &Peer,
-        before: &Facts,
-        facts: &Facts,
+        before: &MembershipFacts,
+        facts: &MembershipFacts,
         clock: u64,
         now: Duration,
     ) {
@@ -108,7 +113,7 @@ impl Ranking {
     }
 
     /// Records that this node may make claims, given these `facts`.
-    pub(super) fn handle_eligible(&mut self, facts: &Facts) {
+    pub(super) fn handle_eligible(&mut self, facts: &MembershipFacts) {
         self.has_been_unforked |= !facts.members.is_empty() && !facts.has_forked_member;
     }
 

@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::ranking::MEETING_TIME;
-use super::{Facts, track_since};
+use super::{MembershipFacts, track_since};
 use crate::types::{NodeId, Peer};
 
 /// Each such node, with the time since which it is known to be back.
 #[derive(Debug, Default)]
-pub(super) struct Returns(BTreeMap<Peer, Option<Duration>>);
+pub(super) struct ReturningNodes(BTreeMap<Peer, Option<Duration>>);
 
-impl Returns {
-    pub(super) fn handle_facts(&mut self, before: &Facts, facts: &Facts) {
+impl ReturningNodes {
+    pub(super) fn handle_facts(&mut self, before: &MembershipFacts, facts: &MembershipFacts) {
         self.0.retain(|peer, _| facts.missing.contains(peer) || facts.members.contains_key(peer));
         for peer in facts.missing.difference(&before.missing) {
             self.0.insert(peer.clone(), None);

@@ -12,8 +12,8 @@ use crate::types::Peer;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Handed {
     since: u64,
-    /// The [origin](Grant::origin) that the partition's grants keep unless they lose changes.
-    origin: u64,
+    /// The [root](Grant::root) that the partition's grants keep unless they lose changes.
+    root: u64,
     states: usize,
 }
 
@@ -25,7 +25,7 @@ impl Handed {
 
     /// Returns the number of these states that `receipt` shows to be lost, wholly or in part.
     pub(crate) fn lost_by(&self, receipt: Receipt) -> usize {
-        if receipt.origin != self.origin {
+        if receipt.root != self.root {
             return self.states;
         }
         let dropped = usize::try_from(receipt.dropped).unwrap_or(usize::MAX);
@@ -338,8 +338,8 @@ impl Slot {
     }
 
     /// Counts a state that the ownership with the token `since` has taken from this node.
-    pub(super) fn add_handed(&mut self, since: u64, origin: u64) {
-        let handed = self.handed.get_or_insert(Handed { since, origin, states: 0 });
+    pub(super) fn add_handed(&mut self, since: u64, root: u64) {
+        let handed = self.handed.get_or_insert(Handed { since, root, states: 0 });
         handed.states += 1;
     }
 }
@@ -355,7 +355,7 @@ mod tests {
 
     fn grant(owner: &str, token: u64, branch: u64) -> Grant {
         let owner = Peer::new(NodeId::new(owner).unwrap(), Incarnation::MIN);
-        Grant { token, branch: Branch::begun_at(branch), origin: token, owner }
+        Grant { token, branch: Branch::begun_at(branch), root: token, owner }
     }
 
     fn without_state(grant: &Grant) -> Report {

@@ -18,7 +18,7 @@ use crate::owners::wire::{
 use crate::tests::golden::{assert_covers, check_heads, check_postcard, peer};
 
 fn grant(token: u64) -> Grant {
-    Grant { token, branch: Branch::begun_at(8), origin: 6, owner: peer("a") }
+    Grant { token, branch: Branch::begun_at(8), root: 6, owner: peer("a") }
 }
 
 fn report(kind: Kind) -> Report {
@@ -74,7 +74,7 @@ fn control_messages() {
         Control::Renew(renewal(Contents::Unchanged { version: 2 })),
         Control::ResumeSubstitute { resume, since: 8 },
         Control::Promote { partition: 3, before: Branch::begun_at(9) },
-        Control::List { partition: 3, origin: 9, from: ActorId { token: 8, key_hash: 5 } },
+        Control::List { partition: 3, root: 9, from: ActorId { token: 8, key_hash: 5 } },
     ];
     assert_covers::<Control>(&messages, &[]);
     assert_covers::<Kind>(&messages, &[]);
@@ -93,7 +93,7 @@ fn answers() {
         Answer::Status(status()),
         Answer::Unexpected,
         Answer::AtRest { begun: 5 },
-        Answer::Receipt(Receipt { origin: 6, dropped: 2 }),
+        Answer::Receipt(Receipt { root: 6, dropped: 2 }),
         Answer::Started(true),
         Answer::Renewed(renewal(Contents::Compressed { len: 3, base: Some(4) })),
         Answer::UnknownStatus,

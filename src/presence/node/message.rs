@@ -65,10 +65,10 @@ pub(crate) enum Message {
     Reply(u64, Reply),
     /// The sender's rank as a reporter. Has no group.
     Listening(Rank),
-    /// Owner to reporter or witness: the sender's tenure.
+    /// Owner to reporter or backup: the sender's tenure.
     Tenure(Notice),
     /// Reporter to owner: the end of the tenure with this number needs no further report.
-    Settled(u64),
+    Concluded(u64),
     /// The sender reported groups as vacated before it knew the receiver's present rank, so the receiver must repeat
     /// `Occupied` for its groups. Has no group.
     Repeat,
@@ -178,7 +178,7 @@ pub(crate) enum Notice {
         number: u64,
         ended: bool,
     },
-    Witness(u64),
+    Backup(u64),
     /// Other nodes keep the tenure now. The receiver takes it over as an ended tenure of its own, in case they lack it.
     Moved,
     /// The owner no longer has the tenure.
@@ -223,7 +223,7 @@ impl Message {
                 entries.iter().map(Found::max_len).chain(next.iter().map(Question::max_len)).sum()
             }
             Self::Reply(_, Reply::Count(_)) | Self::Listening(_) | Self::Tenure(_) => 0,
-            Self::Settled(_) | Self::Repeat => 0,
+            Self::Concluded(_) | Self::Repeat => 0,
         };
         OVERHEAD_BYTES + variable
     }
@@ -283,10 +283,10 @@ mod tests {
             (Message::Listening(Rank::CutOff), b"\x0b\x01"),
             (Message::Listening(Rank::Full), b"\x0b\x02"),
             (Message::Tenure(Notice::Report { number: 3, ended: true }), b"\x0c\x00\x03\x01"),
-            (Message::Tenure(Notice::Witness(3)), b"\x0c\x01\x03"),
+            (Message::Tenure(Notice::Backup(3)), b"\x0c\x01\x03"),
             (Message::Tenure(Notice::Moved), b"\x0c\x02"),
             (Message::Tenure(Notice::Gone), b"\x0c\x03"),
-            (Message::Settled(3), b"\x0d\x03"),
+            (Message::Concluded(3), b"\x0d\x03"),
             (Message::Repeat, b"\x0e"),
             (
                 Message::Leaves { id: 5, changes: vec![(6, None)], left: vec![7], synced: Some(1) },

@@ -23,8 +23,8 @@
 //! - A *listener* is a node with a *stream* of group events (a `GroupWatcher`). Its *rank* is its fitness to report
 //!   them, which is lower if it does not reach all nodes. One listener is each group's *reporter*.
 //! - A *tenure* is the period in which a node has entries in a group. The reporter turns tenures into `Occupied` and
-//!   `Vacated` events, and *settles* an ended one by telling the owner that it needs no further report.
-//! - A *witness* keeps a copy of a tenure in case the owner fails. Reporter and witness are its *keepers*. A keeper
+//!   `Vacated` events, and *concludes* an ended one by telling the owner that it needs no further report.
+//! - A *backup* keeps a copy of a tenure in case the owner fails. Reporter and backup are its *keepers*. A keeper
 //!   *adopts* a tenure by making it an ended one of its own, so that the group is still checked for being empty. A
 //!   *notice* tells a node its role in a tenure.
 //!
@@ -168,7 +168,7 @@ impl Node {
         self.owner.len() + self.directory.len() + self.replicas.len() + self.links.timers.len() + rooms
     }
 
-    /// Returns the number of tenures, which only a reporter can settle.
+    /// Returns the number of tenures, which only a reporter can conclude.
     #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "read by the simulator"))]
     pub(crate) fn tenures_len(&self) -> usize {
         self.tenures.len()
@@ -184,7 +184,7 @@ impl Node {
     }
 
     /// True if a round that starts now, on any connected node, finds this node's entries of `group`, and
-    /// their tenure has a witness.
+    /// their tenure has a backup.
     pub(crate) fn is_visible(&self, group: &Group) -> bool {
         self.owner.is_visible(group) && self.tenures.awaited(group).is_none()
     }
@@ -193,8 +193,8 @@ impl Node {
     pub(crate) fn awaited(&self, group: &Group) -> Vec<NodeId> {
         let mut nodes =
             if self.owner.is_visible(group) { Vec::new() } else { self.owner.awaited(&self.links, group) };
-        let witness = self.tenures.awaited(group).and_then(|id| self.links.all.get(&id));
-        if let Some(link) = witness
+        let backup = self.tenures.awaited(group).and_then(|id| self.links.all.get(&id));
+        if let Some(link) = backup
             && !nodes.contains(&link.peer.node)
         {
             nodes.push(link.peer.node.clone());
@@ -421,7 +421,7 @@ impl Node {
             Message::Reply(id, reply) => self.queries.handle_reply(links, from, *id, reply),
             Message::Listening(rank) => self.handle_rank(from, *rank),
             Message::Tenure(notice) => self.handle_notice(from, group, *notice),
-            Message::Settled(number) => self.tenures.handle_settled(links, from, group, *number),
+            Message::Concluded(number) => self.tenures.handle_concluded(links, from, group, *number),
             Message::Repeat => self.reporter.repeat(links, |_, _| true),
         }
     }
@@ -506,7 +506,7 @@ impl Node {
             }
             Topic::Listening => Some(Message::Listening(links.rank(links.me))),
             Topic::Tenure => self.tenures.poll_notice(links, to, group).map(Message::Tenure),
-            Topic::Settled(number) => Some(Message::Settled(number)),
+            Topic::Concluded(number) => Some(Message::Concluded(number)),
             Topic::Repeat => Some(Message::Repeat),
         }
     }

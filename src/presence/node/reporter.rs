@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!              all tenures ended         count is 0        read            next read
-//!   Occupied ───────────────────▶ Counting ──────▶ Empty ──────▶ Reported ───────────▶ tenures settled
+//!   Occupied ───────────────────▶ Counting ──────▶ Empty ──────▶ Reported ───────────▶ tenures concluded
 //!      ▲                           │    ▲            │
 //!      │ a running tenure,   other ▼    │ tick       │ the cluster has changed since the count began
 //!      │ from any state            Due ─┴────────────┘
@@ -84,8 +84,8 @@ pub(super) struct Reporter {
     /// True once this node has reported a group as vacated.
     pub(super) has_vacated: bool,
     groups: BTreeMap<Group, Status>,
-    /// The tenures of which this node is only the witness.
-    witnessed: BTreeSet<(LinkId, Group)>,
+    /// The tenures of which this node is only the backup.
+    backed_up: BTreeSet<(LinkId, Group)>,
     /// The groups that may have an event, oldest first.
     unread: BTreeMap<u64, Group>,
     due: BTreeSet<Group>,
@@ -107,7 +107,7 @@ impl Reporter {
     /// Returns a measure of the stored state that is zero only if there is none, for the simulator's check for leaks.
     pub(super) fn len(&self) -> usize {
         let queued = self.unread.len() + self.due.len() + self.delayed.len();
-        self.groups.len() + self.witnessed.len() + queued + self.vacancy_bytes
+        self.groups.len() + self.backed_up.len() + queued + self.vacancy_bytes
     }
 
     pub(super) fn next_deadline(&self) -> Option<Duration> {
@@ -127,8 +127,8 @@ impl Reporter {
             status.tenures.remove(owner);
             groups.push(group.clone());
         }
-        groups.extend(self.witnessed.iter().filter(|(of, _)| *of == owner).map(|(_, group)| group.clone()));
-        self.witnessed.retain(|(of, _)| *of != owner);
+        groups.extend(self.backed_up.iter().filter(|(of, _)| *of == owner).map(|(_, group)| group.clone()));
+        self.backed_up.retain(|(of, _)| *of != owner);
         groups
     }
 
@@ -141,23 +141,23 @@ impl Reporter {
         group: &Group,
         notice: Notice,
     ) -> bool {
-        let was_witness = self.witnessed.remove(&(from, group.clone()));
+        let was_backup = self.backed_up.remove(&(from, group.clone()));
         if let Notice::Report { number, ended } = notice {
             let status = self.groups.entry(group.clone()).or_default();
             let tenure = ReportedTenure { number, ended };
-            // An owner repeats its report when only the witness changes, which must not restart the leave delay.
+            // An owner repeats its report when only the backup changes, which must not restart the leave delay.
             if status.tenures.get(from) != Some(&tenure) {
                 *status.tenures.get_or_insert(from, tenure) = tenure;
                 self.review(links, queries, group);
             }
             return false;
         }
-        if matches!(notice, Notice::Witness(_)) {
-            self.witnessed.insert((from, group.clone()));
+        if matches!(notice, Notice::Backup(_)) {
+            self.backed_up.insert((from, group.clone()));
         }
         let Some(status) = self.groups.get_mut(group).filter(|status| status.tenures.get(from).is_some())
         else {
-            return was_witness && notice == Notice::Moved;
+            return was_backup && notice == Notice::Moved;
         };
         status.tenures.remove(from);
         self.review(links, queries, group);
@@ -220,11 +220,11 @@ impl Reporter {
             *announced = false;
         }
         if tenures.is_empty() || tenures.values().any(|tenure| !tenure.ended) {
-            self.settle(links, group);
+            self.conclude(links, group);
         } else if *stage == Stage::Occupied && self.vacancy_bytes >= links.settings.vacancy_bytes {
             self.missed += 1;
             links.effects.extend(self.stream.map(Effect::Wake));
-            self.settle(links, group);
+            self.conclude(links, group);
         } else if self.leave_delay.is_zero() {
             self.count(links, queries, group);
         } else {
@@ -246,7 +246,7 @@ impl Reporter {
 
     /// Tells the owners of the ended tenures that these need no further report, and forgets the group unless a tenure
     /// is running.
-    fn settle(&mut self, links: &mut Links, group: &Group) {
+    fn conclude(&mut self, links: &mut Links, group: &Group) {
         self.set_stage(links, group, Stage::Occupied);
         let Some(status) = self.groups.get_mut(group) else { return };
         let ended = status
@@ -256,7 +256,7 @@ impl Reporter {
             .map(|(owner, tenure)| (*owner, tenure.number));
         for (owner, number) in ended.collect::<Vec<_>>() {
             status.tenures.remove(owner);
-            links.mark(owner, Topic::Settled(number), group);
+            links.mark(owner, Topic::Concluded(number), group);
         }
         if status.tenures.is_empty() {
             if let Some(place) = status.place {
@@ -299,12 +299,12 @@ impl Reporter {
 
 // The stream.
 impl Reporter {
-    /// Settles the group that was reported last, which the application has now handled.
+    /// Concludes the group that was reported last, which the application has now handled.
     pub(super) fn confirm(&mut self, links: &mut Links) {
         let is_reported =
             |group: &Group| self.groups.get(group).is_some_and(|status| status.stage == Stage::Reported);
         if let Some(group) = self.reported.take().filter(is_reported) {
-            self.settle(links, &group);
+            self.conclude(links, &group);
         }
     }
 

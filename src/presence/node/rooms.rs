@@ -62,7 +62,7 @@ impl Node {
     }
 
     /// Finishes an input: updates this node's rank, hands each ended query to the role that started it, and wakes the
-    /// `track` calls that no longer wait for a witness.
+    /// `track` calls that no longer wait for a backup.
     pub(super) fn pass_on(&mut self) {
         self.update_rank();
         for (id, query) in std::mem::take(&mut self.queries.ended) {
@@ -136,11 +136,11 @@ impl Node {
     /// handled.
     pub(crate) fn unlisten(&mut self) {
         self.reporter.confirm(&mut self.links);
-        // This node's own tenures are settled now, because they would move before the local link delivers.
+        // This node's own tenures are concluded now, because they would move before the local link delivers.
         let me = self.links.me;
         for (topic, group) in self.links.queued(me) {
-            if let Topic::Settled(number) = topic {
-                self.tenures.handle_settled(&mut self.links, me, &group, number);
+            if let Topic::Concluded(number) = topic {
+                self.tenures.handle_concluded(&mut self.links, me, &group, number);
             }
         }
         self.reporter.stream = None;

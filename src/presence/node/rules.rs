@@ -55,7 +55,7 @@ mutations! {
         PeersNotShared,
         /// A node lists a group that peers only watch.
         WatchedGroupListed,
-        /// An owner that is its group's reporter has no witness.
+        /// An owner that is its group's reporter has no backup.
         NoWitness,
         /// The tenures of a crashed node are dropped.
         TenureNotAdopted,

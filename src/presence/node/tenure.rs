@@ -1,19 +1,19 @@
 //! The owner's side of group events: the tenures of this node, and their copies on other nodes.
 //!
 //! A tenure begins only while its owner reaches a listener. The owner sends it to the group's reporter, chosen by
-//! rendezvous hashing among the listeners of the highest rank, and keeps it until a reporter has settled it.
+//! rendezvous hashing among the listeners of the highest rank, and keeps it until a reporter has concluded it.
 //!
 //! That holds also while the owner reaches no listener, because it cannot know whether one is behind a broken link or
 //! about to start. It then begins tenures only by adoption, so what it keeps does not grow with the traffic.
 //!
 //! # Why one crash loses no event
 //!
-//! A tenure is on two nodes before `track` returns, if a peer can keep it: on its owner and on its witness. The witness
+//! A tenure is on two nodes before `track` returns, if a peer can keep it: on its owner and on its backup. The backup
 //! is the reporter. If that is the owner, it is the next listener, or without one any peer. If the reporter fails, the
-//! owner sends the tenure to the next one. If the owner fails, the witness adopts the tenure.
+//! owner sends the tenure to the next one. If the owner fails, the backup adopts the tenure.
 //!
 //! A former keeper also adopts a tenure that moves away, because the next one may not have it yet. An owner that is the
-//! reporter would settle the adopted tenure at once, so it keeps its former witness until the next has acknowledged.
+//! reporter would conclude the adopted tenure at once, so it keeps its former backup until the next has acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -28,9 +28,9 @@ struct Tenure {
     ended: bool,
     /// `None` while this node reaches no listener.
     keepers: Option<Keepers>,
-    /// True once a witness has acknowledged the tenure.
-    witnessed: bool,
-    /// The former witness, while it is the only other node that certainly has the tenure.
+    /// True once a backup has acknowledged the tenure.
+    backed_up: bool,
+    /// The former backup, while it is the only other node that certainly has the tenure.
     former: Option<LinkId>,
 }
 
@@ -39,13 +39,13 @@ impl Tenure {
         self.keepers.map(|keepers| keepers.reporter)
     }
 
-    fn witness(&self) -> Option<LinkId> {
-        self.keepers.map(|keepers| keepers.witness)
+    fn backup(&self) -> Option<LinkId> {
+        self.keepers.map(|keepers| keepers.backup)
     }
 
-    /// Returns the nodes that have a copy or should get one: the keepers, and the former witness.
+    /// Returns the nodes that have a copy or should get one: the keepers, and the former backup.
     fn recipients(&self) -> impl Iterator<Item = LinkId> {
-        [self.reporter(), self.witness(), self.former].into_iter().flatten()
+        [self.reporter(), self.backup(), self.former].into_iter().flatten()
     }
 
     /// Queues a message about the tenure for each recipient. `poll_notice` derives its contents when it is sent.
@@ -56,22 +56,22 @@ impl Tenure {
     }
 }
 
-/// Returns the keepers of a tenure in `group`. If this node is the only listener that it reaches, the `present` witness
+/// Returns the keepers of a tenure in `group`. If this node is the only listener that it reaches, the `present` backup
 /// stays, because a move would restart the leave delay.
 fn choose_keepers(links: &Links, group: &Group, present: Option<LinkId>) -> Option<Keepers> {
     let keepers = links.keepers(group)?;
-    if keepers.witness != links.me || links.breaks(Mutation::NoWitness) {
+    if keepers.backup != links.me || links.breaks(Mutation::NoWitness) {
         return Some(keepers);
     }
     let present = present.filter(|id| *id != links.me && links.all.contains_key(id));
-    let witness = present.or_else(|| links.any_witness(group)).unwrap_or(links.me);
-    Some(Keepers { witness, ..keepers })
+    let backup = present.or_else(|| links.any_backup(group)).unwrap_or(links.me);
+    Some(Keepers { backup, ..keepers })
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Tenures {
     groups: BTreeMap<Group, Tenure>,
-    /// The groups whose `track` calls no longer wait for a witness. The node wakes them.
+    /// The groups whose `track` calls no longer wait for a backup. The node wakes them.
     pub(super) released: Vec<Group>,
 }
 
@@ -80,9 +80,9 @@ impl Tenures {
         self.groups.len()
     }
 
-    /// Returns the witness whose acknowledgement a `track` in `group` waits for.
+    /// Returns the backup whose acknowledgement a `track` in `group` waits for.
     pub(super) fn awaited(&self, group: &Group) -> Option<LinkId> {
-        self.groups.get(group).filter(|tenure| !tenure.witnessed).and_then(Tenure::witness)
+        self.groups.get(group).filter(|tenure| !tenure.backed_up).and_then(Tenure::backup)
     }
 
     /// Starts a tenure, unless one is running. An `adopted` tenure has ended already.
@@ -91,14 +91,14 @@ impl Tenures {
         if previous.is_some_and(|tenure| !tenure.ended) {
             return;
         }
-        let keepers = choose_keepers(links, group, previous.and_then(Tenure::witness));
+        let keepers = choose_keepers(links, group, previous.and_then(Tenure::backup));
         if keepers.is_none() && !adopted {
             return;
         }
-        let witnessed = adopted || keepers.is_some_and(|keepers| keepers.witness == links.me);
+        let backed_up = adopted || keepers.is_some_and(|keepers| keepers.backup == links.me);
         let former = previous.and_then(|tenure| tenure.former);
         // The tenure gets a new number, because the reporter may be settling the previous one.
-        let tenure = Tenure { number: links.next_number(), ended: adopted, keepers, witnessed, former };
+        let tenure = Tenure { number: links.next_number(), ended: adopted, keepers, backed_up, former };
         tenure.send(links, group);
         self.groups.insert(group.clone(), tenure);
     }
@@ -116,46 +116,46 @@ impl Tenures {
     /// Moves the tenures whose keepers have changed.
     pub(super) fn move_to_keepers(&mut self, links: &mut Links) {
         for (group, tenure) in &mut self.groups {
-            let keepers = choose_keepers(links, group, tenure.witness());
+            let keepers = choose_keepers(links, group, tenure.backup());
             if keepers == tenure.keepers {
                 continue;
             }
             // The old keepers are told, and then the new ones.
             tenure.send(links, group);
-            let former = tenure.former.or(tenure.witness());
+            let former = tenure.former.or(tenure.backup());
             if tenure.keepers.is_none() {
-                tenure.witnessed = false;
+                tenure.backed_up = false;
             }
             tenure.keepers = keepers;
-            // Without keepers, as without a peer, no `track` waits for a witness.
-            let Keepers { reporter, witness } =
-                keepers.unwrap_or(Keepers { reporter: links.me, witness: links.me });
-            let needs_former = reporter == links.me && witness != links.me;
-            tenure.former = former.filter(|former| needs_former && *former != reporter && *former != witness);
+            // Without keepers, as without a peer, no `track` waits for a backup.
+            let Keepers { reporter, backup } =
+                keepers.unwrap_or(Keepers { reporter: links.me, backup: links.me });
+            let needs_former = reporter == links.me && backup != links.me;
+            tenure.former = former.filter(|former| needs_former && *former != reporter && *former != backup);
             tenure.send(links, group);
-            if witness == links.me && !tenure.witnessed {
-                tenure.witnessed = true;
+            if backup == links.me && !tenure.backed_up {
+                tenure.backed_up = true;
                 self.released.push(group.clone());
             }
         }
     }
 
-    /// Handles a batch that `from` has acknowledged. If it carried a tenure to its witness, the waiting `track` calls
-    /// may return, and the former witness is told that the tenure has moved.
+    /// Handles a batch that `from` has acknowledged. If it carried a tenure to its backup, the waiting `track` calls
+    /// may return, and the former backup is told that the tenure has moved.
     pub(super) fn handle_ack(&mut self, links: &mut Links, from: LinkId, messages: &[(Group, Message)]) {
         for (group, message) in messages {
-            let Message::Tenure(Notice::Report { number, .. } | Notice::Witness(number)) = message else {
+            let Message::Tenure(Notice::Report { number, .. } | Notice::Backup(number)) = message else {
                 continue;
             };
             let Some(tenure) = self.groups.get_mut(group) else { continue };
-            if tenure.witness() != Some(from) || tenure.number != *number {
+            if tenure.backup() != Some(from) || tenure.number != *number {
                 continue;
             }
             if let Some(former) = tenure.former.take() {
                 links.mark(former, Topic::Tenure, group);
             }
-            if !tenure.witnessed {
-                tenure.witnessed = true;
+            if !tenure.backed_up {
+                tenure.backed_up = true;
                 self.released.push(group.clone());
                 if tenure.reporter() == Some(links.me) {
                     links.mark(links.me, Topic::Tenure, group);
@@ -164,8 +164,8 @@ impl Tenures {
         }
     }
 
-    /// Forgets the ended tenure `number`, which its reporter has settled.
-    pub(super) fn handle_settled(&mut self, links: &mut Links, from: LinkId, group: &Group, number: u64) {
+    /// Forgets the ended tenure `number`, which its reporter has concluded.
+    pub(super) fn handle_concluded(&mut self, links: &mut Links, from: LinkId, group: &Group, number: u64) {
         let Some(tenure) = self.groups.get(group) else { return };
         // Only the current reporter counts. A former one may have relied on a tenure that has moved away and ended
         // since.
@@ -181,18 +181,18 @@ impl Tenures {
     /// not be told yet.
     pub(super) fn poll_notice(&self, links: &Links, to: LinkId, group: &Group) -> Option<Notice> {
         let Some(tenure) = self.groups.get(group) else { return Some(Notice::Gone) };
-        let &Tenure { number, ended, witnessed, former, .. } = tenure;
+        let &Tenure { number, ended, backed_up, former, .. } = tenure;
         if tenure.reporter() == Some(to) {
-            // The local reporter waits for the witness. Otherwise a crash after it has reported the first entry would
+            // The local reporter waits for the backup. Otherwise a crash after it has reported the first entry would
             // lose the report of the last.
-            if to == links.me && !witnessed {
+            if to == links.me && !backed_up {
                 return None;
             }
             Some(Notice::Report { number, ended })
-        } else if tenure.witness() == Some(to) {
-            Some(Notice::Witness(number))
+        } else if tenure.backup() == Some(to) {
+            Some(Notice::Backup(number))
         } else if former == Some(to) {
-            // The former witness keeps the tenure until the new one has acknowledged it.
+            // The former backup keeps the tenure until the new one has acknowledged it.
             None
         } else {
             Some(Notice::Moved)

@@ -51,7 +51,7 @@ pub fn presence_batch(input: &[u8]) -> bool {
         watcher.close(&mut harness.node);
     }
     harness.read_last_stream();
-    assert_eq!(harness.node.tenures_len(), 0, "a stream must settle every ended tenure");
+    assert_eq!(harness.node.tenures_len(), 0, "a stream must conclude every ended tenure");
     harness.node.handle_time(Duration::MAX);
     harness.settle();
     assert_eq!(harness.node.state_len(), 0, "state must go with the peers and the watchers");

@@ -28,9 +28,9 @@ fn assert_vacated<const N: usize>(steps: impl Fn(usize) -> [Step; N]) {
     }
 }
 
-// Catches: an owner that forgets a tenure before its former witness has heard that it moved.
+// Catches: an owner that forgets a tenure before its former backup has heard that it moved.
 #[test]
-fn a_vacancy_survives_the_close_of_the_witness_and_then_the_reporter() {
+fn a_vacancy_survives_the_close_of_the_backup_and_then_the_reporter() {
     assert_vacated(|group| {
         [
             toggle_stream(2),
@@ -80,7 +80,7 @@ fn a_vacancy_survives_its_owner_while_no_stream_is_open() {
     });
 }
 
-// Catches: a tenure without a witness, because its owner is the only listener that it reaches.
+// Catches: a tenure without a backup, because its owner is the only listener that it reaches.
 #[test]
 fn a_vacancy_survives_the_crash_of_a_reporter_behind_a_cut() {
     assert_vacated(|group| {
@@ -96,7 +96,7 @@ fn a_vacancy_survives_the_crash_of_a_reporter_behind_a_cut() {
 
 // Catches: an owner that reports a tenure to its own stream while no other node has a copy.
 #[test]
-fn a_tenure_that_has_waited_for_a_stream_is_witnessed_again() {
+fn a_tenure_that_has_waited_for_a_stream_is_backed_up_again() {
     assert_vacated(|group| {
         [
             Step::Track { node: 2, group, key: 0 },

@@ -59,7 +59,7 @@ impl Links {
             self.refuse(raw, refusal);
             return;
         }
-        let Hello { peer, settled, .. } = hello;
+        let Hello { peer, fixed, .. } = hello;
         let authenticated = self.raws.get(raw).and_then(|state| state.authenticated.as_ref());
         if let Some(expected) = authenticated.filter(|authenticated| **authenticated != peer.node) {
             if self.warnings.first_occurrence(Some(expected), "impostor") {
@@ -75,7 +75,7 @@ impl Links {
         }
         if let Some(state) = self.raws.get_mut(raw) {
             state.peer = Some(peer);
-            state.settled = settled;
+            state.fixed = fixed;
         }
         self.admit(raw, false);
     }
@@ -102,9 +102,9 @@ impl Links {
     /// Decides whether `raw` may become the connection of its name, by the rules under "Two nodes with the
     /// same name" in the [parent module](super). `asked` is true if the leader has already sent `Ask` on it.
     fn admit(&mut self, raw: RawId, asked: bool) {
-        let Some(RawConnection { peer: Some(peer), settled, .. }) = self.raws.get(raw) else { return };
+        let Some(RawConnection { peer: Some(peer), fixed, .. }) = self.raws.get(raw) else { return };
         let peer = peer.clone();
-        let settled = *settled;
+        let fixed = *fixed;
         let leader = self.identity.me().node < peer.node;
         let in_session = self.sessions.get(&peer.node).map(|session| session.peer.incarnation);
         let current = self.selection.current(&peer.node).filter(|current| *current != raw);
@@ -117,9 +117,9 @@ impl Links {
         if rival.is_some_and(|rival| rival < claimed) {
             self.retire(&peer.node);
         } else if let Some(rival) = rival {
-            // A peer with a session has settled its incarnation, so an unsettled peer with the same number may be
+            // A peer with a session has fixed its incarnation, so a starting peer with the same number may be
             // another process.
-            let older = claimed < rival || (in_session.is_some() && !settled);
+            let older = claimed < rival || (in_session.is_some() && !fixed);
             if let Some(current) = current
                 && (older || leader)
             {
@@ -137,14 +137,14 @@ impl Links {
                     self.abort_raw(earlier);
                 }
             }
-            if older && settled {
+            if older && fixed {
                 self.retire(&peer.node);
             } else if older {
                 self.refuse(raw, Refusal::Known { theirs: claimed, incarnation: rival });
                 return;
             }
         }
-        if !settled
+        if !fixed
             && let Some(known) = self.known.get(&peer.node)
             && claimed <= known
         {
@@ -200,9 +200,8 @@ impl Links {
     pub(super) fn on_pong(&mut self, current: RawId, answered: u64) {
         let Some(node) = self.raws.peer_of(current).map(|peer| peer.node) else { return };
         let Some(raw) = self.selection.parked(&node) else { return };
-        let Some(RawConnection {
-            phase: Phase::Probing { token, of, .. }, peer: Some(peer), settled, ..
-        }) = self.raws.get(raw)
+        let Some(RawConnection { phase: Phase::Probing { token, of, .. }, peer: Some(peer), fixed, .. }) =
+            self.raws.get(raw)
         else {
             return;
         };
@@ -210,17 +209,17 @@ impl Links {
             return;
         }
         let theirs = peer.incarnation;
-        let settled = *settled;
+        let fixed = *fixed;
         let live = self.sessions.get(&node).map(|session| session.peer.incarnation);
         match live {
             // This is almost always one process that opened two connections while it started, so do not report a
             // refusal to the driver. If it is another process with the same incarnation, `Refused` still tells it that
             // the name is taken.
-            Some(live) if !settled && theirs == live => {
+            Some(live) if !fixed && theirs == live => {
                 self.raws.send_control(raw, &ControlMessage::Refused(Refusal::Superseded { theirs, live }));
                 self.close(raw);
             }
-            Some(live) if theirs < live || !settled => self.refuse(raw, Refusal::Superseded { theirs, live }),
+            Some(live) if theirs < live || !fixed => self.refuse(raw, Refusal::Superseded { theirs, live }),
             Some(_) | None => self.abort_raw(raw),
         }
     }
@@ -313,11 +312,11 @@ impl Links {
     }
 
     /// Handles the peer's refusal of this node, and closes the connection. If the peer has already seen this
-    /// incarnation or a higher one, an unsettled node takes a higher incarnation and closes all its connections.
+    /// incarnation or a higher one, a starting node takes a higher incarnation and closes all its connections.
     fn on_refused(&mut self, raw: RawId, refusal: Refusal) {
         let node = self.raws.name_of(raw);
         match refusal {
-            Refusal::Known { incarnation, .. } if !self.identity.is_settled() => {
+            Refusal::Known { incarnation, .. } if !self.identity.is_fixed() => {
                 self.identity.raise_above(incarnation);
                 self.effects.push(Effect::Reborn);
                 // Every open connection has announced the old incarnation.
@@ -327,7 +326,7 @@ impl Links {
                 return;
             }
             Refusal::Superseded { live, .. }
-                if live == self.identity.me().incarnation && self.identity.is_settled() =>
+                if live == self.identity.me().incarnation && self.identity.is_fixed() =>
             {
                 // The live node is this very process, seen on another connection that may have closed since.
                 // This happens when two nodes dial each other simultaneously.

@@ -13,14 +13,14 @@ use crate::types::{Incarnation, Peer};
 pub(super) struct Identity {
     me: Peer,
     /// True once the incarnation in `me` can no longer change.
-    settled: bool,
+    fixed: bool,
     terms: Terms,
     max_frame: u64,
 }
 
 impl Identity {
     pub(super) fn new(me: Peer, terms: Terms, max_frame: usize) -> Self {
-        Self { me, settled: false, terms, max_frame: u64::try_from(max_frame).unwrap_or(u64::MAX) }
+        Self { me, fixed: false, terms, max_frame: u64::try_from(max_frame).unwrap_or(u64::MAX) }
     }
 
     #[inline]
@@ -29,13 +29,13 @@ impl Identity {
     }
 
     /// Returns `true` once the incarnation can no longer change.
-    pub(super) fn is_settled(&self) -> bool {
-        self.settled
+    pub(super) fn is_fixed(&self) -> bool {
+        self.fixed
     }
 
     /// Fixes the incarnation.
-    pub(super) fn settle(&mut self) {
-        self.settled = true;
+    pub(super) fn fix(&mut self) {
+        self.fixed = true;
     }
 
     /// Picks an incarnation above both the current one and `known`, which a peer remembers for this name.
@@ -47,7 +47,7 @@ impl Identity {
         Hello {
             terms: self.terms.clone(),
             peer: self.me.clone(),
-            settled: self.settled,
+            fixed: self.fixed,
             max_frame: self.max_frame,
         }
     }

@@ -12,7 +12,7 @@ impl Links {
     /// Begins session `id` with `peer` on `raw`, and announces it to the driver and to the peer. From now on the local
     /// incarnation cannot change.
     pub(super) fn up(&mut self, raw: RawId, peer: &Peer, id: u64) {
-        self.identity.settle();
+        self.identity.fix();
         self.known.remember(peer, |node| self.sessions.get(node).is_some());
         let session = Session::new(peer.clone(), id, raw, self.timers.now(), self.rules);
         self.sessions.insert(session);

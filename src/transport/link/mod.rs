@@ -84,15 +84,15 @@
 //!
 //! # Two nodes with the same name
 //!
-//! A node's incarnation is *settled* once its first session has begun or its driver has called
+//! A node's incarnation is *fixed* once its first session has begun or its driver has called
 //! [`Links::settle`]. It cannot change afterwards. When a new connection claims a name that is in use:
 //!
 //! * A higher incarnation is a restart. The old session ends immediately.
-//! * A lower incarnation, or an equal one that is not settled, causes a ping on the existing connection. If
+//! * A lower incarnation, or an equal one that is not fixed, causes a ping on the existing connection. If
 //!   the ping is answered, the newcomer is refused with [`Refusal::Superseded`].
 //! * If the ping is not answered, or there is no connection to ping, the newcomer is taken for a restart
-//!   whose clock went backwards. If it is not settled, it is refused with [`Refusal::Known`] and picks a
-//!   higher incarnation. If it is settled, it is accepted as it is.
+//!   whose clock went backwards. If it is not fixed, it is refused with [`Refusal::Known`] and picks a
+//!   higher incarnation. If it is fixed, it is accepted as it is.
 //!
 //! # Driving the state machine
 //!
@@ -451,7 +451,7 @@ impl Links {
 
     /// Fixes the local incarnation. Call this before exposing it outside the state machine.
     pub fn settle(&mut self) {
-        self.identity.settle();
+        self.identity.fix();
     }
 }
 

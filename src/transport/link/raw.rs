@@ -40,7 +40,7 @@ pub(super) struct RawConnection {
     /// The name that the underlying connection authenticated, if any.
     pub(super) authenticated: Option<NodeId>,
     /// True if the peer's incarnation can no longer change.
-    pub(super) settled: bool,
+    pub(super) fixed: bool,
     /// Packets that are written before any frame of the session.
     pub(super) out: VecDeque<Packet>,
     /// The token of the latest unanswered ping. Keeping only one bounds the memory spent on a peer that pings

@@ -15,8 +15,8 @@ use super::archive::{Archive, MAX_LOG_SEGMENTS, MAX_SEGMENTS};
 use super::extent::{Extent, Segment};
 use super::head::Head;
 use super::{
-    Append, Appended, Heads, Mark, MergeMutation, Moved, Origin, Planner, Retention, Slot, Stored, Trailer,
-    WRITER_TTL, pinned, put,
+    Append, Appended, Heads, Mark, MergeMutation, Moved, Planner, Provenance, Retention, Slot, Stored,
+    Trailer, WRITER_TTL, pinned, put,
 };
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::term::Term;
@@ -137,10 +137,16 @@ impl Planner<'_> {
                 duplicates.insert(index, original);
                 continue;
             }
-            let origin =
-                Origin { writer, number, index, key: key.clone(), former: None, lifetime: retention.max_age };
+            let provenance = Provenance {
+                writer,
+                number,
+                index,
+                key: key.clone(),
+                former: None,
+                lifetime: retention.max_age,
+            };
             let deadline = self.now.saturating_add(retention.max_age);
-            self.push(head, &mut tail, Some(payload.clone()), origin, deadline);
+            self.push(head, &mut tail, Some(payload.clone()), provenance, deadline);
             if let Some(key) = key {
                 keys.insert(key, tail.end);
                 self.put_key(key, tail.end, self.now.saturating_add(retention.key_ttl));
@@ -191,7 +197,7 @@ impl Planner<'_> {
         head: &mut Head,
         tail: &mut Tail,
         payload: Option<Bytes>,
-        origin: Origin,
+        provenance: Provenance,
         deadline: Duration,
     ) {
         tail.end = tail.next();
@@ -200,9 +206,9 @@ impl Planner<'_> {
         let is_removed = payload.is_none();
         let payload = payload.unwrap_or_default();
         head.total_bytes = bytes_before.saturating_add(payload.len() as u64);
-        let origin = Trailer(if self.command.keeps_both { Some(origin) } else { None });
+        let provenance = Trailer(if self.command.keeps_both { Some(provenance) } else { None });
         let slot = Slot::message(&tail.segment, offset);
-        let mut stored = Stored { offset, bytes_before, payload, origin };
+        let mut stored = Stored { offset, bytes_before, payload, provenance };
         if is_removed {
             stored = stored.into_tombstone();
         }

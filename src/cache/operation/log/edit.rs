@@ -1,8 +1,8 @@
 //! Edits: removing one message from a log, and clearing a log.
 //!
 //! # Invariants
-//! * **A removed message keeps its offset**, its deadline and its [`Origin`], as a tombstone. Release 0.1.1 takes that
-//!   for a missing message, and so does this release while such a node takes part.
+//! * **A removed message keeps its offset**, its deadline and its [`Provenance`], as a tombstone. Release 0.1.1 takes
+//!   that for a missing message, and so does this release while such a node takes part.
 //! * **A cleared log starts again** in a new epoch, so it contains no earlier mark.
 //! * **Each edit writes a head with a new stamp.** A reader that sees another stamp drops its buffers.
 //! * **The latest clear wins a merge**, which then skips the other sides' earlier messages.
@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use super::head::Head;
 use super::merge::Known;
 use super::{
-    Edit, HEAD_TTL, Heads, Mark, MergeMutation, Origin, Planner, Retention, Slot, Stored, Write, decode, put,
-    split_into_entries,
+    Edit, HEAD_TTL, Heads, Mark, MergeMutation, Planner, Provenance, Retention, Slot, Stored, Write, decode,
+    put, split_into_entries,
 };
 use crate::cache::term::Term;
 
@@ -42,7 +42,7 @@ pub(crate) struct Edits {
 pub(super) struct Removal {
     pub(super) mark: Mark,
     /// Absent if this side did not have the message. Its lifetime ends with the deadline of this record.
-    pub(super) origin: Option<Origin>,
+    pub(super) provenance: Option<Provenance>,
 }
 
 /// The record of a message, in the log or left over from a merge.
@@ -58,27 +58,30 @@ struct Found {
 #[derive(Default)]
 struct Targets {
     marks: BTreeSet<(u64, u64)>,
-    origins: Known,
+    provenances: Known,
 }
 
 impl Targets {
-    fn insert(&mut self, mark: Mark, origin: Option<&Origin>, age: Duration) {
+    fn insert(&mut self, mark: Mark, provenance: Option<&Provenance>, age: Duration) {
         self.marks.insert((mark.epoch, mark.offset));
-        let Some(origin) = origin else { return };
-        if let Some(former) = origin.former {
+        let Some(provenance) = provenance else { return };
+        if let Some(former) = provenance.former {
             self.marks.insert((former.epoch, former.offset));
         }
-        self.origins.insert(origin, mark, age);
+        self.provenances.insert(provenance, mark, age);
     }
 
     fn contains(&self, found: &Found, key_ttl: Duration) -> bool {
         let has_mark = |mark: Mark| self.marks.contains(&(mark.epoch, mark.offset));
-        let has_origin = |origin: &Origin| {
-            origin.former.is_some_and(has_mark)
-                || self.origins.has_append(origin)
-                || origin.key.as_ref().is_some_and(|key| self.origins.has_key(key, found.age, key_ttl))
+        let has_provenance = |provenance: &Provenance| {
+            provenance.former.is_some_and(has_mark)
+                || self.provenances.has_append(provenance)
+                || provenance
+                    .key
+                    .as_ref()
+                    .is_some_and(|key| self.provenances.has_key(key, found.age, key_ttl))
         };
-        has_mark(found.mark) || found.stored.origin.0.as_ref().is_some_and(has_origin)
+        has_mark(found.mark) || found.stored.provenance.0.as_ref().is_some_and(has_provenance)
     }
 }
 
@@ -119,10 +122,10 @@ impl<'a> Planner<'a> {
         let all = self.prefix(Slot::MESSAGE);
         let mut targets = Targets::default();
         for record in self.records_with_prefix(self.prefix(Slot::REMOVAL)) {
-            if let Some(Removal { mark, origin }) = record.get(1).and_then(decode) {
-                let lifetime = origin.as_ref().map_or(Duration::ZERO, |origin| origin.lifetime);
+            if let Some(Removal { mark, provenance }) = record.get(1).and_then(decode) {
+                let lifetime = provenance.as_ref().map_or(Duration::ZERO, |provenance| provenance.lifetime);
                 let age = self.age(record.deadline().unwrap_or_default(), lifetime);
-                targets.insert(mark, origin.as_ref(), age);
+                targets.insert(mark, provenance.as_ref(), age);
             }
         }
         let clear_age = self.clear_age(&head);
@@ -133,7 +136,7 @@ impl<'a> Planner<'a> {
             // The copies of a cleared message are removed because its publisher may have retried it on another side.
             // Those of a tombstone are removed because the record of its removal may have been evicted.
             if is_cleared || found.stored.is_removed() {
-                targets.insert(found.mark, found.stored.origin.0.as_ref(), found.age);
+                targets.insert(found.mark, found.stored.provenance.0.as_ref(), found.age);
             }
             if is_cleared {
                 cleared.push(found.key);
@@ -176,21 +179,21 @@ impl<'a> Planner<'a> {
             let remaining =
                 found.as_ref().map_or(Duration::ZERO, |found| found.deadline.saturating_sub(self.now));
             let ttl = remaining.max(retention.max_age).saturating_add(retention.max_age);
-            let origin = found.and_then(|found| {
-                let origin = found.stored.origin.0?;
-                Some(Origin { lifetime: found.age.saturating_add(ttl), ..origin })
+            let provenance = found.and_then(|found| {
+                let provenance = found.stored.provenance.0?;
+                Some(Provenance { lifetime: found.age.saturating_add(ttl), ..provenance })
             });
-            self.put(&Slot::Removal(mark), &Removal { mark, origin }, ttl);
+            self.put(&Slot::Removal(mark), &Removal { mark, provenance }, ttl);
         }
         self.erase(head, &prefix, targets, retention)
     }
 
     /// Replaces each copy of `targets` under `prefix` with a tombstone. Returns their last offset in `head`, or 0.
     fn erase(&mut self, head: &mut Head, prefix: &Term, mut targets: Targets, retention: Retention) -> u64 {
-        // A copy that has a target's mark reveals the origin, which the other copies share.
+        // A copy that has a target's mark reveals the provenance, which the other copies share.
         for found in self.messages(prefix, retention) {
             if targets.contains(&found, retention.key_ttl) {
-                targets.insert(found.mark, found.stored.origin.0.as_ref(), found.age);
+                targets.insert(found.mark, found.stored.provenance.0.as_ref(), found.age);
             }
         }
         let mut last = 0;

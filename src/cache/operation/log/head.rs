@@ -24,12 +24,12 @@ pub(super) struct Head {
     pub(super) total_bytes: u64,
     pub(super) trimmed_bytes: u64,
     /// Absent while a node of release 0.1.1 takes part.
-    pub(super) branch: Trailer<Branch>,
+    pub(super) split: Trailer<SplitFields>,
 }
 
 /// The part of a head that release 0.1.1 does not know.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Branch {
+pub(super) struct SplitFields {
     /// True if the head was written outside the majority.
     pub(super) in_minority: bool,
     /// The last mark of each epoch that this log has archived, trimmed, cleared, or merged from another log. Oldest
@@ -55,16 +55,16 @@ impl Head {
             owns_segment: false,
             total_bytes: 0,
             trimmed_bytes: 0,
-            branch: Trailer(None),
+            split: Trailer(None),
         }
     }
 
     pub(super) fn absorbed(&self) -> &[Mark] {
-        self.branch.0.as_ref().map_or(&[], |branch| &branch.absorbed)
+        self.split.0.as_ref().map_or(&[], |split| &split.absorbed)
     }
 
     pub(super) fn edits(&self) -> Option<&Edits> {
-        Some(&self.branch.0.as_ref()?.ending.0.as_ref()?.edits)
+        Some(&self.split.0.as_ref()?.ending.0.as_ref()?.edits)
     }
 
     pub(super) fn edits_mut(&mut self) -> &mut Edits {
@@ -72,16 +72,16 @@ impl Head {
     }
 
     fn ending_mut(&mut self) -> &mut Ending {
-        self.branch.0.get_or_insert_default().ending.0.get_or_insert_default()
+        self.split.0.get_or_insert_default().ending.0.get_or_insert_default()
     }
 
     pub(super) fn archive(&self) -> Option<&Archive> {
-        self.branch.0.as_ref()?.ending.0.as_ref()?.archive.0.as_ref()
+        self.split.0.as_ref()?.ending.0.as_ref()?.archive.0.as_ref()
     }
 
     /// Returns the archive, if there is one whose segments the extent lacks.
     pub(super) fn unloaded_archive(&mut self) -> Option<&mut Archive> {
-        let ending = self.branch.0.as_mut()?.ending.0.as_mut()?;
+        let ending = self.split.0.as_mut()?.ending.0.as_mut()?;
         ending.archive.0.as_mut().filter(|archive| !archive.is_loaded)
     }
 
@@ -136,7 +136,7 @@ impl Head {
     /// Records that this log covers `mark`, whatever becomes of its extent.
     pub(super) fn absorb(&mut self, mark: Mark) {
         let offset = self.reach(mark.epoch).unwrap_or(0).max(mark.offset);
-        let Some(Branch { absorbed, .. }) = &mut self.branch.0 else { return };
+        let Some(SplitFields { absorbed, .. }) = &mut self.split.0 else { return };
         absorbed.retain(|known| known.epoch != mark.epoch);
         absorbed.push(Mark { offset, ..mark });
         absorbed.drain(..absorbed.len().saturating_sub(MAX_ABSORBED));
@@ -155,7 +155,7 @@ impl Head {
         self.written_in = None;
         self.nodes = 0;
         self.owns_segment = false;
-        self.branch.0.get_or_insert_default().in_minority = true;
+        self.split.0.get_or_insert_default().in_minority = true;
     }
 
     /// Removes the head that counts from `heads`, and leaves those with messages that it does not cover.
@@ -169,7 +169,7 @@ impl Head {
         clear_age: impl Fn(&Head) -> Option<Duration>,
     ) -> Option<Head> {
         let in_majority =
-            |head: &Head| !(keeps_both && head.branch.0.as_ref().is_some_and(|branch| branch.in_minority));
+            |head: &Head| !(keeps_both && head.split.0.as_ref().is_some_and(|split| split.in_minority));
         let rank = |head: &Head| (clear_age(head).map(Reverse), in_majority(head), head.nodes);
         heads.sort_by(|a, b| (rank(a), &a.written_in).cmp(&(rank(b), &b.written_in)));
         let mut winner = heads.pop()?;

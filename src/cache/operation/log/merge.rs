@@ -11,8 +11,8 @@
 //! # Invariants
 //! * **A step is an append.** Its head commits the messages together with the marks that they had
 //!   ([`Head::absorb`]), so any primary can repeat or continue it. The loser's head is deleted afterwards.
-//! * **A message keeps its [`Origin`].** A message that the winner already has is skipped: an append in flight when the
-//!   split began can be on both sides, and so can a merge that a second split interrupts.
+//! * **A message keeps its [`Provenance`].** A message that the winner already has is skipped: an append in flight when
+//!   the split began can be on both sides, and so can a merge that a second split interrupts.
 //! * **The loser's messages are not deleted**, because a third side may still be continuing that log. They
 //!   expire.
 //! * **Deadlines do not decrease along a log.** A moved message keeps its own, unless the message before it
@@ -28,8 +28,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::head::Head;
 use super::recovered::RecoveredOrigins;
 use super::{
-    Appended, Extent, HEAD_TTL, Heads, Mark, MergeMutation, Moved, Origin, Planner, Retention, Slot, Stored,
-    Tail, Trailer, WRITER_TTL, decode, encode, pinned, put,
+    Appended, Extent, HEAD_TTL, Heads, Mark, MergeMutation, Moved, Planner, Provenance, Retention, Slot,
+    Stored, Tail, Trailer, WRITER_TTL, decode, encode, pinned, put,
 };
 use crate::cache::store::{self, Loser, Write};
 use crate::cache::term::{Record, Term};
@@ -37,30 +37,30 @@ use crate::cache::term::{Record, Term};
 /// The most offsets and payload bytes in one step, unless it has only one message.
 const STEP_LEN: u64 = 1024;
 const STEP_BYTES: u64 = 1 << 20;
-/// A step compares origins with this many of the winner's messages after the fork, and as many at its end.
+/// A step compares provenances with this many of the winner's messages after the fork, and as many at its end.
 const SCAN_LEN: u64 = 8192;
 
-/// The origins of a set of messages.
+/// The provenances of a set of messages.
 #[derive(Default)]
 pub(super) struct Known {
     /// By writer, number and index.
     marks: BTreeMap<(u64, u64, usize), Mark>,
     /// Each idempotency key with the age of its message.
     keys: BTreeSet<(Bytes, Duration)>,
-    /// The hashes of the payloads, for comparison with messages that have no origin.
+    /// The hashes of the payloads, for comparison with messages that have no provenance.
     payloads: BTreeSet<u64>,
 }
 
 impl Known {
-    pub(super) fn insert(&mut self, origin: &Origin, mark: Mark, age: Duration) {
-        self.marks.insert((origin.writer, origin.number, origin.index), mark);
-        if let Some(key) = &origin.key {
+    pub(super) fn insert(&mut self, provenance: &Provenance, mark: Mark, age: Duration) {
+        self.marks.insert((provenance.writer, provenance.number, provenance.index), mark);
+        if let Some(key) = &provenance.key {
             self.keys.insert((key.clone(), age));
         }
     }
 
-    pub(super) fn has_append(&self, origin: &Origin) -> bool {
-        self.marks.contains_key(&(origin.writer, origin.number, origin.index))
+    pub(super) fn has_append(&self, provenance: &Provenance) -> bool {
+        self.marks.contains_key(&(provenance.writer, provenance.number, provenance.index))
     }
 
     /// Returns `true` if a message with `key` was published within `window` of one that has this `age`.
@@ -75,7 +75,7 @@ impl Known {
 struct Moving {
     /// Its place in the loser's log.
     mark: Mark,
-    origin: Origin,
+    provenance: Provenance,
     /// `None` if the message has been removed.
     payload: Option<Bytes>,
 }
@@ -190,9 +190,9 @@ impl Planner<'_> {
             self.tally.lost = self.tally.lost.saturating_add(missing);
         }
         let mut known = self.scan(&head.extent, shared.unwrap_or(0), loser);
-        let lacks_origins = batch.iter().any(|(stored, _)| stored.origin.0.is_none());
+        let lacks_provenances = batch.iter().any(|(stored, _)| stored.provenance.0.is_none());
         let recovered =
-            if lacks_origins { RecoveredOrigins::read(self) } else { RecoveredOrigins::default() };
+            if lacks_provenances { RecoveredOrigins::read(self) } else { RecoveredOrigins::default() };
         let mut tail = self.open_tail(head, retention);
         let mut latest =
             self.message_until(&head.extent, head.extent.last).map_or(self.now, |(_, until)| until);
@@ -204,23 +204,23 @@ impl Planner<'_> {
             if is_cleared(age) {
                 continue;
             }
-            // Without an origin, a duplicate can only be guessed, for example from an equal payload. The guess may be
-            // wrong, so the skipped message counts as lost.
-            if stored.origin.0.is_none() && (may_be_shared || self.has_payload(&known, &stored.payload)) {
+            // Without a provenance, a duplicate can only be guessed, for example from an equal payload. The guess may
+            // be wrong, so the skipped message counts as lost.
+            if stored.provenance.0.is_none() && (may_be_shared || self.has_payload(&known, &stored.payload)) {
                 self.tally.lost = self.tally.lost.saturating_add(1);
                 continue;
             }
-            let mut origin = stored.origin.0.unwrap_or_else(|| recovered.origin_at(mark));
-            if self.has_append(head, &known, &origin)
-                || self.has_key(head, &known, &origin, mark, age, retention)
+            let mut provenance = stored.provenance.0.unwrap_or_else(|| recovered.provenance_at(mark));
+            if self.has_append(head, &known, &provenance)
+                || self.has_key(head, &known, &provenance, mark, age, retention)
             {
                 continue;
             }
             latest = latest.max(deadline);
-            origin.lifetime = lifetime.saturating_add(latest.saturating_sub(deadline));
-            known.insert(&origin, tail.next(), age);
+            provenance.lifetime = lifetime.saturating_add(latest.saturating_sub(deadline));
+            known.insert(&provenance, tail.next(), age);
             let payload = if is_removed { None } else { Some(stored.payload) };
-            self.move_message(head, &mut tail, Moving { mark, origin, payload }, latest);
+            self.move_message(head, &mut tail, Moving { mark, provenance, payload }, latest);
         }
         self.close_tail(head, &tail, retention, obsolete);
         self.record_appends(&known);
@@ -249,23 +249,27 @@ impl Planner<'_> {
         (batch, through)
     }
 
-    /// Returns the origins of the messages after the offset `shared`, and the payloads that are not from `loser`.
+    /// Returns the provenances of the messages after the offset `shared`, and the payloads that are not from `loser`.
     fn scan(&self, extent: &Extent, shared: u64, loser: &Head) -> Known {
         let first = shared.saturating_add(1).max(extent.first);
         let mut known = Known::default();
         let oldest_end = first.saturating_add(SCAN_LEN).min(extent.end().next());
         let newest = oldest_end.max(extent.end().next().saturating_sub(SCAN_LEN))..=extent.last;
         for offset in (first..oldest_end).chain(newest) {
-            let Some((Stored { origin: Trailer(origin), payload, .. }, until)) =
+            let Some((Stored { provenance: Trailer(provenance), payload, .. }, until)) =
                 self.message_until(extent, offset)
             else {
                 continue;
             };
-            if !origin.as_ref().and_then(|origin| origin.former).is_some_and(|former| loser.covers(former)) {
+            if !provenance
+                .as_ref()
+                .and_then(|provenance| provenance.former)
+                .is_some_and(|former| loser.covers(former))
+            {
                 known.payloads.insert(xxh3_64(&payload));
             }
-            if let Some(origin) = origin {
-                known.insert(&origin, extent.mark_near(offset), self.age(until, origin.lifetime));
+            if let Some(provenance) = provenance {
+                known.insert(&provenance, extent.mark_near(offset), self.age(until, provenance.lifetime));
             }
         }
         known
@@ -280,7 +284,7 @@ impl Planner<'_> {
     }
 
     /// Returns `true` if `winner` has or has had the message of this append.
-    fn has_append(&self, winner: &Head, known: &Known, origin: &Origin) -> bool {
+    fn has_append(&self, winner: &Head, known: &Known, provenance: &Provenance) -> bool {
         if self.rules.breaks(MergeMutation::IgnoreOrigins) {
             return false;
         }
@@ -288,11 +292,11 @@ impl Planner<'_> {
         // or its last, and the records of both are kept.
         let is_recorded = |record: Record| {
             let recorded = record.get(1).and_then(decode::<(u64, Appended)>);
-            recorded.is_some_and(|(number, result)| number == origin.number && winner.covers(result.end))
+            recorded.is_some_and(|(number, result)| number == provenance.number && winner.covers(result.end))
         };
-        known.has_append(origin)
-            || origin.former.is_some_and(|former| winner.covers(former))
-            || self.records_with_prefix(self.key(&Slot::Writer(origin.writer))).any(is_recorded)
+        known.has_append(provenance)
+            || provenance.former.is_some_and(|former| winner.covers(former))
+            || self.records_with_prefix(self.key(&Slot::Writer(provenance.writer))).any(is_recorded)
     }
 
     /// Returns `true` if `winner` has used the idempotency key of the message at `mark` within the window.
@@ -300,7 +304,7 @@ impl Planner<'_> {
         &self,
         winner: &Head,
         known: &Known,
-        origin: &Origin,
+        provenance: &Provenance,
         mark: Mark,
         age: Duration,
         retention: Retention,
@@ -308,7 +312,7 @@ impl Planner<'_> {
         if self.rules.breaks(MergeMutation::IgnoreKeys) {
             return false;
         }
-        let Some(key) = &origin.key else { return false };
+        let Some(key) = &provenance.key else { return false };
         // The records of a key outlive a trimmed message.
         let is_remembered = || self.get::<Mark>(&Slot::Key(key, Some(mark.epoch))) == Some(mark);
         let by_epoch =
@@ -320,18 +324,18 @@ impl Planner<'_> {
 
     /// Appends a message of a loser, and points its idempotency key to the new mark.
     fn move_message(&mut self, head: &mut Head, tail: &mut Tail, message: Moving, deadline: Duration) {
-        let Moving { mark, origin, payload } = message;
-        if let Some(key) = &origin.key
+        let Moving { mark, provenance, payload } = message;
+        if let Some(key) = &provenance.key
             && let Some((used, until)) = self.get_until::<Mark>(&self.key(&Slot::Key(key, Some(mark.epoch))))
             && used == mark
         {
             self.put_key(key, tail.next(), until);
         }
-        let mut former = origin.former.or(Some(mark));
+        let mut former = provenance.former.or(Some(mark));
         if self.rules.breaks(MergeMutation::Unmarked) {
             former = None;
         }
-        self.push(head, tail, payload, Origin { former, ..origin }, deadline);
+        self.push(head, tail, payload, Provenance { former, ..provenance }, deadline);
         self.tally.reappended += 1;
     }
 
@@ -385,7 +389,7 @@ fn demote(record: &Record) -> Option<Write> {
     if !is_head {
         return None;
     }
-    let mut head = decode::<Head>(record.get(1)?).filter(|head| head.branch.0.is_some())?;
+    let mut head = decode::<Head>(record.get(1)?).filter(|head| head.split.0.is_some())?;
     head.demote();
     Some(put(key.clone(), &head, record.deadline()?))
 }
@@ -399,7 +403,7 @@ pub(super) fn pin(record: &Record) -> Option<Write> {
     match variant {
         Slot::MESSAGE => {
             let epoch = postcard::from_bytes(rest).ok()?;
-            let stored = decode::<Stored>(value).filter(|stored| stored.origin.0.is_some())?;
+            let stored = decode::<Stored>(value).filter(|stored| stored.provenance.0.is_some())?;
             Some(put(pinned(key, Mark { epoch, offset: stored.offset() }), &stored, deadline))
         }
         Slot::WRITER => {
@@ -407,7 +411,7 @@ pub(super) fn pin(record: &Record) -> Option<Write> {
             Some(put(pinned(key, recorded.1.end), &recorded, deadline))
         }
         _ if is_head => {
-            let mut head = decode::<Head>(value).filter(|head| head.branch.0.is_some())?;
+            let mut head = decode::<Head>(value).filter(|head| head.split.0.is_some())?;
             head.demote();
             Some(put(pinned(&Slot::Head(None).key(&log), head.identity()), &head, deadline))
         }

@@ -6,12 +6,12 @@
 //! * A *mark* is the position of a message: its epoch and its offset.
 //! * The *head* is the record that lists a log's segments and retained offsets, its *extent*. The *archive* holds the
 //!   segments that do not fit in the head.
-//! * A *writer* is a node that appends. A message's *origin* identifies its first append: the writer, the append's
+//! * A *writer* is a node that appends. A message's *provenance* identifies its first append: the writer, the append's
 //!   number and the index in it.
 //! * An *edit* removes one message or clears the log. Its *stamp* is a number that identifies it.
 //! * After a network split, a log can have several heads. The *winner* is the one that the log continues from, and a
 //!   *merge* appends the messages of the *losers* to it. That leaves *copies* of a message under several marks, with
-//!   one origin.
+//!   one provenance.
 //! * A head *covers* a mark if its log has or has had the messages up to it. It *absorbs* a mark outside its extent to
 //!   remember that, so that a merge skips those messages.
 //!
@@ -23,7 +23,7 @@
 //! | idempotency key, without and with the epoch | the mark of its message | `key_ttl` |
 //! | writer | the number and the result of its last append | [`WRITER_TTL`] |
 //! | writer, after a merge | the marks of its last append | [`WRITER_TTL`] |
-//! | removal, by its mark | the origin of its message | twice `max_age` |
+//! | removal, by its mark | the provenance of its message | twice `max_age` |
 //! | clear, by its epoch | this lifetime, which dates the clear | `max_age` plus [`HEAD_TTL`] |
 //! | a flag that a merge has left copies of messages | | `max_age` |
 //! | chunk of the [`archive`], by its last epoch | earlier segments of the [`Extent`] | `max_age` |
@@ -219,7 +219,7 @@ struct Stored {
     bytes_before: u64,
     payload: Bytes,
     /// Absent if a node of release 0.1.1 took part.
-    origin: Trailer<Origin>,
+    provenance: Trailer<Provenance>,
 }
 
 impl Stored {
@@ -238,14 +238,14 @@ impl Stored {
     }
 
     fn lifetime(&self, retention: Retention) -> Duration {
-        self.origin.0.as_ref().map_or(retention.max_age, |origin| origin.lifetime)
+        self.provenance.0.as_ref().map_or(retention.max_age, |provenance| provenance.lifetime)
     }
 }
 
-/// The identity of a message, which is the same in every log that has it. Only a [recovered] origin can differ between
-/// two logs, and `former` then identifies the message.
+/// The identity of a message, which is the same in every log that has it. Only a [recovered] provenance can differ
+/// between two logs, and `former` then identifies the message.
 #[derive(Default, Serialize, Deserialize)]
-struct Origin {
+struct Provenance {
     /// The writer and the number of the append that added the message, and the message's index in that append.
     writer: u64,
     number: u64,
@@ -606,12 +606,12 @@ impl<'a> Planner<'a> {
     fn prepare(&self, head: &mut Head) {
         head.owns_segment &= head.written_in == self.command.serving;
         if self.command.keeps_both {
-            head.branch.0.get_or_insert_default();
+            head.split.0.get_or_insert_default();
         } else {
-            // Release 0.1.1 knows no `Branch`, so the head loses it, and the archive in it. The next trim must still
-            // find the archived messages to delete them.
+            // Release 0.1.1 knows no `SplitFields`, so the head loses it, and the archive in it. The next trim must
+            // still find the archived messages to delete them.
             self.load_archive(head);
-            head.branch.0 = None;
+            head.split.0 = None;
         }
     }
 
@@ -627,8 +627,8 @@ impl<'a> Planner<'a> {
         }
         head.written_in = serving.clone();
         head.nodes = self.command.nodes;
-        if let Some(branch) = &mut head.branch.0 {
-            branch.in_minority = self.command.in_minority.is_some();
+        if let Some(split) = &mut head.split.0 {
+            split.in_minority = self.command.in_minority.is_some();
         }
         let deadline = self.now.saturating_add(max_age.saturating_add(HEAD_TTL));
         with_encoding(&Slot::Head(serving.as_ref()).in_log(&self.command.log), |own| {

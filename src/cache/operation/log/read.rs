@@ -95,7 +95,7 @@ impl Planner<'_> {
                 count += 1;
             }
             payloads.push(stored.payload);
-            if let Some(former) = stored.origin.0.and_then(|origin| origin.former) {
+            if let Some(former) = stored.provenance.0.and_then(|provenance| provenance.former) {
                 formers.insert(offset, former);
             }
         }

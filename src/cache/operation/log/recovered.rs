@@ -1,13 +1,13 @@
-//! Recovers the [`Origin`] of a message that was stored without one, beside a node of release 0.1.1.
+//! Recovers the [`Provenance`] of a message that was stored without one, beside a node of release 0.1.1.
 //!
-//! A merge needs the origin to lead a retry to the message's new mark. The records of idempotency keys and of writers
-//! name the former mark for as long as a retry can come.
+//! A merge needs the provenance to lead a retry to the message's new mark. The records of idempotency keys and of
+//! writers name the former mark for as long as a retry can come.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Appended, Mark, Origin, Planner, Slot, decode};
+use super::{Appended, Mark, Planner, Provenance, Slot, decode};
 use crate::cache::term::Record;
 
 /// What the records of a log's idempotency keys and writers tell about its messages.
@@ -45,19 +45,22 @@ impl RecoveredOrigins {
         }
     }
 
-    /// Returns the origin of the message at `mark`. If its writer has made a later append, the mark takes the place of
-    /// the writer and the number.
-    pub(super) fn origin_at(&self, mark: Mark) -> Origin {
-        let recorded = self.appends.iter().find_map(|append| append.origin_at(mark));
-        let origin =
-            recorded.unwrap_or(Origin { writer: mark.epoch, number: mark.offset, ..Origin::default() });
-        Origin { key: self.keys.get(&(mark.epoch, mark.offset)).cloned(), ..origin }
+    /// Returns the provenance of the message at `mark`. If its writer has made a later append, the mark takes the place
+    /// of the writer and the number.
+    pub(super) fn provenance_at(&self, mark: Mark) -> Provenance {
+        let recorded = self.appends.iter().find_map(|append| append.provenance_at(mark));
+        let provenance = recorded.unwrap_or(Provenance {
+            writer: mark.epoch,
+            number: mark.offset,
+            ..Provenance::default()
+        });
+        Provenance { key: self.keys.get(&(mark.epoch, mark.offset)).cloned(), ..provenance }
     }
 }
 
 impl LastAppend {
     /// Returns `None` unless this append has added the message at `mark`.
-    fn origin_at(&self, mark: Mark) -> Option<Origin> {
+    fn provenance_at(&self, mark: Mark) -> Option<Provenance> {
         let Appended { previous, end, duplicates } = &self.result;
         if mark.epoch != end.epoch || mark.offset > end.offset {
             return None;
@@ -69,6 +72,6 @@ impl LastAppend {
                 index = index.checked_add(1)?;
             }
         }
-        Some(Origin { writer: self.writer, number: self.number, index, ..Origin::default() })
+        Some(Provenance { writer: self.writer, number: self.number, index, ..Provenance::default() })
     }
 }

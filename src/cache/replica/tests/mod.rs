@@ -277,7 +277,7 @@ impl Net {
         let Some(primary) = self.primary() else { return false };
         let node = &self.nodes[&primary];
         let digest = node.replica.store().digest();
-        node.replica.is_settled()
+        node.replica.has_owners_in_place()
             && node.wanted.first() == Some(&primary)
             && self.nodes.iter().all(|(me, other)| {
                 let owner = node.wanted.contains(me);

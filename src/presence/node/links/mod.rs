@@ -42,7 +42,7 @@ pub(super) enum Topic {
     Reply(u64),
     Listening,
     Tenure,
-    Settled(u64),
+    Concluded(u64),
     Repeat,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct Keepers {
     /// The node that reports the group's events.
     pub(super) reporter: LinkId,
     /// The node that adopts the tenure if its owner fails.
-    pub(super) witness: LinkId,
+    pub(super) backup: LinkId,
 }
 
 /// The lists of peers that the two ends of a link exchange while their placements differ.
@@ -173,20 +173,20 @@ impl Links {
         best(group, self.all.keys().copied())
     }
 
-    /// Returns the reporter and the witness of this node's tenure in `group`, or `None` if it reaches no listener.
+    /// Returns the reporter and the backup of this node's tenure in `group`, or `None` if it reaches no listener.
     pub(super) fn keepers(&self, group: &Group) -> Option<Keepers> {
         let listeners = || self.listeners.iter().map(|(id, rank)| (*id, *rank));
         let reporter = best_listener(group, listeners())?;
         if reporter != self.me || self.breaks(Mutation::NoWitness) {
-            return Some(Keepers { reporter, witness: reporter });
+            return Some(Keepers { reporter, backup: reporter });
         }
         let others = listeners().filter(|(id, _)| *id != self.me);
-        let witness = best_listener(group, others).unwrap_or(reporter);
-        Some(Keepers { reporter, witness })
+        let backup = best_listener(group, others).unwrap_or(reporter);
+        Some(Keepers { reporter, backup })
     }
 
-    /// Returns a peer that can be a witness in `group`, whether it listens or not. A suspect is the last choice.
-    pub(super) fn any_witness(&self, group: &Group) -> Option<LinkId> {
+    /// Returns a peer that can be a backup in `group`, whether it listens or not. A suspect is the last choice.
+    pub(super) fn any_backup(&self, group: &Group) -> Option<LinkId> {
         let score = scores(group);
         let able = self.all.iter().filter(|(id, link)| **id != self.me && link.room_queries == Some(true));
         able.max_by_key(|(id, link)| (!link.suspect, score(id))).map(|(id, _)| *id)

@@ -127,7 +127,7 @@ pub(crate) struct Hello {
     pub(crate) terms: Terms,
     pub(crate) peer: Peer,
     /// True if the sender's incarnation can no longer change.
-    pub(crate) settled: bool,
+    pub(crate) fixed: bool,
     /// The sender's `max_frame`, in bytes.
     pub(crate) max_frame: u64,
 }

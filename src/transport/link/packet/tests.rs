@@ -8,7 +8,7 @@ fn messages() -> Vec<ControlMessage> {
     let terms = Terms { scope: "s".into(), vnodes: 128, protocol: 1 };
     let peer = Peer::new(NodeId::new("a").unwrap(), Incarnation::new(300).unwrap());
     vec![
-        ControlMessage::Hello(Hello { terms, peer, settled: true, max_frame: 200 }),
+        ControlMessage::Hello(Hello { terms, peer, fixed: true, max_frame: 200 }),
         ControlMessage::Ask,
         ControlMessage::Propose { session: Some(5), received: [1, 2, 300] },
         ControlMessage::Resume { received: [1, 2, 300] },

@@ -253,9 +253,9 @@ fn hazard_10_a_lower_incarnation_known_to_others_is_accepted_unchanged() {
 #[test]
 fn hazard_11_two_live_nodes_of_one_name() {
     for twin in ["a", "c"] {
-        for (incarnation, settled) in [(4, true), (4, false), (5, false)] {
+        for (incarnation, fixed) in [(4, true), (4, false), (5, false)] {
             let mut w = World::new(&[peer("b", 1), peer(twin, 5), peer(twin, incarnation)]);
-            if settled {
+            if fixed {
                 w.ends[2].settle();
             }
             w.open(0, 1);

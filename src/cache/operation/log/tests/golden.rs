@@ -17,8 +17,8 @@ fn appended() -> Appended {
     Appended { previous: mark(3), end: mark(4), duplicates: [(1, mark(2))].into() }
 }
 
-fn origin() -> Origin {
-    Origin {
+fn provenance() -> Provenance {
+    Provenance {
         writer: 7,
         number: 8,
         index: 9,
@@ -32,15 +32,15 @@ fn edits() -> Edits {
     Edits { stamp: 10, clear: Some(11), removed: [3, 4].into() }
 }
 
-fn message_with_origin() -> Stored {
-    Stored { offset: 5, bytes_before: 6, payload: "p".into(), origin: Trailer(Some(origin())) }
+fn message_with_provenance() -> Stored {
+    Stored { offset: 5, bytes_before: 6, payload: "p".into(), provenance: Trailer(Some(provenance())) }
 }
 
 /// Returns a head that was written outside the majority, after a merge.
 fn merged_head() -> Head {
-    let mut branch = head::Branch::default();
-    branch.in_minority = true;
-    branch.absorbed.push(Mark { epoch: 8, offset: 9 });
+    let mut split = head::SplitFields::default();
+    split.in_minority = true;
+    split.absorbed.push(Mark { epoch: 8, offset: 9 });
     Head {
         extent: extent(),
         written_in: Some(Epoch::new(2, peer("a"))),
@@ -48,7 +48,7 @@ fn merged_head() -> Head {
         owns_segment: false,
         total_bytes: 7,
         trimmed_bytes: 6,
-        branch: Trailer(Some(branch)),
+        split: Trailer(Some(split)),
     }
 }
 
@@ -112,7 +112,7 @@ fn commands_and_results() {
 
 #[test]
 fn stored_records() {
-    let message = Stored { offset: 5, bytes_before: 6, payload: "p".into(), origin: Trailer(None) };
+    let message = Stored { offset: 5, bytes_before: 6, payload: "p".into(), provenance: Trailer(None) };
     check_record("log-message", Slot::message(&extent().segments[0], 5), message);
     check_record("log-key", Slot::Key(&"k".into(), None), mark(4));
     check_record("log-key-in-epoch", Slot::Key(&"k".into(), Some(300)), mark(4));
@@ -125,7 +125,7 @@ fn stored_records() {
         owns_segment: true,
         total_bytes: 7,
         trimmed_bytes: 6,
-        branch: Trailer(None),
+        split: Trailer(None),
     };
     check_record("log-head", Slot::Head(Some(&epoch)), head(Some(epoch.clone())));
     check_record("log-empty-head", Slot::Head(None), head(None));
@@ -159,7 +159,11 @@ fn the_results_of_merges_and_edits() {
 #[test]
 fn the_records_of_a_merge() {
     let head = merged_head();
-    check_record("log-message-with-origin", Slot::message(&extent().segments[0], 5), message_with_origin());
+    check_record(
+        "log-message-with-origin",
+        Slot::message(&extent().segments[0], 5),
+        message_with_provenance(),
+    );
     check_record("log-merged-head", Slot::Head(head.written_in.as_ref()), head.clone());
     check_record("log-moved", Slot::Moved(7), Moved { number: 8, marks: [(9, mark(4))].into() });
     check_record("log-merged-flag", Slot::Merged, ());
@@ -167,9 +171,9 @@ fn the_records_of_a_merge() {
 
 #[test]
 fn the_records_of_edits() {
-    let tombstone = message_with_origin().into_tombstone();
+    let tombstone = message_with_provenance().into_tombstone();
     check_record("log-tombstone", Slot::message(&extent().segments[0], 5), tombstone);
-    let removal = edit::Removal { mark: mark(5), origin: Some(origin()) };
+    let removal = edit::Removal { mark: mark(5), provenance: Some(provenance()) };
     check_record("log-removal", Slot::Removal(mark(5)), removal);
     check_record("log-clear", Slot::Clear(11), Duration::new(3, 4));
     let head = edited_head();
@@ -181,7 +185,7 @@ fn the_records_of_edits() {
 #[test]
 fn pinned_copies() {
     let head = edited_head();
-    check_pinned("log-pinned-message", Slot::message(&extent().segments[0], 5), message_with_origin());
+    check_pinned("log-pinned-message", Slot::message(&extent().segments[0], 5), message_with_provenance());
     check_pinned("log-pinned-writer", Slot::Writer(7), (9u64, appended()));
     check_pinned("log-pinned-head", Slot::Head(head.written_in.as_ref()), &head);
 }

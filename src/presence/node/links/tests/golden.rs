@@ -25,8 +25,7 @@ fn room_queries() -> Vec<Message> {
         Reply::Entries { entries: vec![found], next: Some(Question::Count) },
     ];
     let ranks = [Rank::Closed, Rank::CutOff, Rank::Full];
-    let notices =
-        [Notice::Report { number: 3, ended: true }, Notice::Witness(3), Notice::Moved, Notice::Gone];
+    let notices = [Notice::Report { number: 3, ended: true }, Notice::Backup(3), Notice::Moved, Notice::Gone];
     assert_covers::<Question>(&questions, &[]);
     assert_covers::<Reply>(&replies, &[]);
     assert_covers::<Rank>(&ranks, &[]);
@@ -36,7 +35,7 @@ fn room_queries() -> Vec<Message> {
     messages.extend(replies.map(|reply| Message::Reply(5, reply)));
     messages.extend(ranks.map(Message::Listening));
     messages.extend(notices.map(Message::Tenure));
-    messages.push(Message::Settled(3));
+    messages.push(Message::Concluded(3));
     messages.push(Message::Repeat);
     messages.push(Message::Leaves {
         id: 5,

@@ -161,11 +161,11 @@ fn golden_bytes_of_edits() {
     let actions = [Edit::Remove(mark), Edit::Clear(7)].map(|edit| Action::Edit(edit, retention));
     assert_eq!(bytes(encode(&actions)), [3, 0, 8, 9, 1, 2, 60, 0, 60, 0, 3, 1, 7, 1, 2, 60, 0, 60, 0]);
     assert_eq!(bytes(encode(&[Slot::Removal(mark), Slot::Clear(7), Slot::Merged])), [5, 8, 9, 6, 7, 7]);
-    assert_eq!(bytes(encode(&edit::Removal { mark, origin: None })), [8, 9, 0]);
+    assert_eq!(bytes(encode(&edit::Removal { mark, provenance: None })), [8, 9, 0]);
     let mut head = Head::empty(7);
     *head.edits_mut() = Edits { stamp: 3, clear: Some(7), removed: [4].into() };
-    assert_eq!(bytes(encode(&head.branch)), [0, 0, 3, 1, 7, 1, 4]);
+    assert_eq!(bytes(encode(&head.split)), [0, 0, 3, 1, 7, 1, 4]);
     // Release 0.1.1 compares the first field with the offset that it wants.
-    let stored = Stored { offset: 1, bytes_before: 2, payload: "p".into(), origin: Trailer(None) };
+    let stored = Stored { offset: 1, bytes_before: 2, payload: "p".into(), provenance: Trailer(None) };
     assert_eq!(decode(&encode(&stored.into_tombstone())), Some((1u64 << 63 | 1, 2u64, Bytes::new())));
 }

@@ -16,7 +16,7 @@ struct ReleasedHead {
     owns_segment: bool,
     total_bytes: u64,
     trimmed_bytes: u64,
-    branch: Trailer<(bool, Vec<Mark>, Trailer<Edits>)>,
+    split: Trailer<(bool, Vec<Mark>, Trailer<Edits>)>,
 }
 
 impl Side {
@@ -218,7 +218,7 @@ fn an_old_primary_takes_archived_messages_for_trimmed() {
     let head = side.released_head();
     assert_eq!((head.extent.segments.len(), head.extent.first), (MAX_SEGMENTS, 38));
     assert_eq!(head.extent.mark_near(0), marks[35]);
-    let (_, absorbed, edits) = head.branch.0.clone().unwrap();
+    let (_, absorbed, edits) = head.split.0.clone().unwrap();
     assert_eq!(absorbed, marks[3..35]);
     assert_eq!(edits.0.unwrap_or_default(), Edits::default());
     side.primary.apply(&[put(side.head_key(), &head, HEAD_TTL)]);
@@ -244,7 +244,7 @@ fn the_epochs_of_a_log_are_bounded() {
     }
     planner.prepare(&mut head);
     let mut tail = planner.open_tail(&head, side.retention());
-    planner.push(&mut head, &mut tail, Some("x".into()), Origin::default(), HOUR);
+    planner.push(&mut head, &mut tail, Some("x".into()), Provenance::default(), HOUR);
     planner.close_tail(&mut head, &tail, side.retention(), &mut Vec::new());
     assert_eq!((head.extent.segments.len(), head.extent.first), (archive::MAX_LOG_SEGMENTS, 4));
     assert!(bytes_of(&encode(&head.extent)).len() <= 180 << 10);

@@ -241,10 +241,10 @@ fn with_an_old_node_the_loser_is_discarded_and_counted() {
 
 // Catches: doubling an append in flight, or a repeated key, whose losing copy was written beside an old node.
 #[test]
-fn a_message_without_an_origin_is_recognized_by_its_payload() {
-    for winner_has_origins in [true, false] {
+fn a_message_without_an_provenance_is_recognized_by_its_payload() {
+    for winner_has_provenances in [true, false] {
         let (mut many, mut few) = sides(10);
-        (many.keeps_both, few.keeps_both) = (winner_has_origins, false);
+        (many.keeps_both, few.keeps_both) = (winner_has_provenances, false);
         few.append(1, 1, "retried");
         few.append(2, 1, "k:once x x");
         few.keeps_both = true;
@@ -260,7 +260,7 @@ fn a_message_without_an_origin_is_recognized_by_its_payload() {
 // Catches: doubling a message that was written beside an old node, if its key or its append is repeated after it has
 // moved.
 #[test]
-fn a_retry_finds_a_moved_message_that_had_no_origin() {
+fn a_retry_finds_a_moved_message_that_had_no_provenance() {
     let (mut many, mut few) = sides(10);
     many.append(1, 1, "a");
     few.keeps_both = false;
@@ -291,9 +291,10 @@ fn golden_bytes_of_the_extensions() {
         }
     }
     let (mark, lifetime) = (Mark { epoch: 8, offset: 9 }, Duration::new(6, 7));
-    let origin =
-        Origin { writer: 3, number: 4, index: 5, key: Some("k".into()), former: Some(mark), lifetime };
-    let stored = Stored { offset: 1, bytes_before: 2, payload: "p".into(), origin: Trailer(Some(origin)) };
+    let provenance =
+        Provenance { writer: 3, number: 4, index: 5, key: Some("k".into()), former: Some(mark), lifetime };
+    let stored =
+        Stored { offset: 1, bytes_before: 2, payload: "p".into(), provenance: Trailer(Some(provenance)) };
     check(stored, &[1, 2, 1, b'p'], &[3, 4, 5, 1, 1, b'k', 1, 8, 9, 6, 7]);
     let mut head = Head::empty(7);
     head.demote();
