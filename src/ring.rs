@@ -20,6 +20,7 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::types::NodeId;
+use crate::types::sort::sort;
 
 /// The parameters of a [`Ring`]. Nodes whose parameters differ never agree on a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -185,7 +186,7 @@ impl Ring {
     ) -> Self {
         let config = config.clamped();
         let mut nodes: Vec<NodeId> = nodes.into_iter().collect();
-        nodes.sort_unstable();
+        sort(&mut nodes);
         nodes.dedup();
         let mut placed = Vec::with_capacity(nodes.len() * config.vnodes as usize);
         for (node, id) in (0u32..).zip(&nodes) {

@@ -5,7 +5,6 @@
 //! with equal hashes therefore choose the same router for every group. The encoding is part of the wire
 //! format and must not change.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -13,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ring::RingConfig;
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap};
 
 /// Whether a view member takes part in routing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -118,7 +117,7 @@ impl View {
     /// Builds a view. If a node appears more than once, its highest incarnation wins. For the same
     /// incarnation, `Draining` wins, because draining is irreversible.
     pub fn new(members: impl IntoIterator<Item = (Peer, Standing)>) -> Self {
-        let mut latest: BTreeMap<NodeId, (Peer, Standing)> = BTreeMap::new();
+        let mut latest: VecMap<NodeId, (Peer, Standing)> = VecMap::new();
         for (peer, standing) in members {
             let rank = |peer: &Peer, standing| (peer.incarnation, standing);
             match latest.get(&peer.node) {

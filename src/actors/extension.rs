@@ -9,6 +9,7 @@ use tokio::sync::watch;
 use crate::driver::Driver;
 use crate::driver::accepted::{Accepted, Gauge, Held};
 use crate::driver::extension::{Extension, HandOver, Losses};
+use crate::runtime::boxed_task::{BoxedTask, boxed};
 use crate::runtime::sync::Mutex;
 
 /// The state that all kinds of actors on a node share.
@@ -75,10 +76,12 @@ impl Actors {
 
     /// Spawns a task that ends when the scope stops.
     pub(super) fn spawn_on(driver: &Driver, task: impl Future<Output = ()> + Send + 'static) {
+        Self::spawn_boxed(driver, boxed(task));
+    }
+
+    fn spawn_boxed(driver: &Driver, task: BoxedTask) {
         let Some(actors) = driver.extension::<Self>() else { return };
         let mut is_closed = actors.is_closed.subscribe();
-        // Boxed, because the future below would otherwise have room for two copies.
-        let task = Box::pin(task);
         driver.runtime.spawn(async move {
             tokio::select! {
                 biased;

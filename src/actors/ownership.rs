@@ -22,7 +22,7 @@ use crate::owners::host::Host;
 use crate::owners::rules::Mutation;
 use crate::owners::wire::{Answer, CHUNK_LEN, Envelope, Outcome, Resume};
 use crate::owners::{Acquired, Inherited};
-use crate::types::Peer;
+use crate::types::{Peer, VecSet};
 
 /// The condition of an awaited predecessor.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -163,12 +163,12 @@ impl Ownership {
     }
 
     /// Returns the nodes from which states have yet to arrive.
-    pub(super) fn holders(&self) -> BTreeSet<Peer> {
+    pub(super) fn holders(&self) -> VecSet<Peer> {
         self.awaited.values().map(|awaited| awaited.predecessor.holder.clone()).collect()
     }
 
     /// Returns those of the [holders](Self::holders) that the directory has listed.
-    pub(super) fn listed_holders(&self) -> BTreeSet<Peer> {
+    pub(super) fn listed_holders(&self) -> VecSet<Peer> {
         let listed = self.awaited.values().filter(|awaited| awaited.source != Source::Stray);
         listed.map(|awaited| awaited.predecessor.holder.clone()).collect()
     }

@@ -257,8 +257,8 @@
 //
 // * A *participant* is a member of the view that has the cache open with matching options. The scope also includes the
 //   other nodes. An *opening* is one period in which a node has the cache open, and has a number of its own.
-// * A former participant has *ended* if it has restarted or closed the cache. Otherwise it is *missing*, and is given
-//   up normally after `loss_grace`. The *loss policy* says when a partition may continue without its missing owners.
+// * A former participant has also ended if it has closed the cache. A missing one is normally given up after
+//   `loss_grace`. The *loss policy* says when a partition may continue without its missing owners.
 // * A *config* names a partition's owners for one epoch. Its *base* is the last write before that epoch. The *wanted*
 //   owners are those that the ring assigns.
 // * The primary sends its writes to each *follower* on a *stream*. A follower is another owner, or a *learner*: a

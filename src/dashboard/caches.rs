@@ -7,6 +7,7 @@ use crate::cache::driver::{Caches, HostedCache};
 use crate::cache::node::Availability;
 use crate::driver::Driver;
 use crate::types::Peer;
+use crate::types::sort::sort_by_key;
 
 /// The number of caches on the page.
 const MAX_CACHES: usize = 16;
@@ -57,9 +58,9 @@ fn row(cache: &HostedCache, driver: &Driver, is_up: &impl Fn(&Peer) -> bool) -> 
         .collect();
     let complete = shown.iter().filter(|(state, _)| *state >= State::Moving).count();
     // If not all partitions fit on the page, the most urgent ones are kept.
-    shown.sort_by_key(|(state, _)| *state);
+    sort_by_key(&mut shown, |(state, _)| *state);
     shown.truncate(MAX_PARTITIONS);
-    shown.sort_by_key(|(_, status)| status.partition);
+    sort_by_key(&mut shown, |(_, status)| status.partition);
     let cell = |(state, status): (State, &PartitionStatus)| {
         let owners: Vec<&str> = status.owners.iter().map(|peer| peer.node.as_str()).collect();
         (status.partition.get(), state, owners.join(", "))

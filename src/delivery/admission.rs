@@ -22,7 +22,7 @@ use super::message::content_size;
 use super::{OVERHEAD, is_over_limit};
 use crate::node::relay::{Blocker, Limit, NewCast};
 use crate::node::{Mutation, Rules, Settings};
-use crate::types::{Group, Peer};
+use crate::types::{Group, Peer, VecMap};
 
 /// The length at which a group's queue refuses broadcasts whose callers do not wait, unless it is [paced](Mode::Paced).
 const MAX_QUEUE_LEN: usize = 1024;
@@ -131,7 +131,7 @@ struct Budget {
 #[derive(Clone, Debug)]
 pub(crate) struct Admission<T> {
     queues: BTreeMap<Group, GroupQueue<T>>,
-    classes: BTreeMap<ClassKey, Class>,
+    classes: VecMap<ClassKey, Class>,
     /// The groups in the state `Taken`.
     taken: Vec<Group>,
     /// Numbers the entries and the positions in classes.
@@ -172,7 +172,7 @@ impl<T> Admission<T> {
         let count = usize::try_from(settings.dedupe_window / 2).unwrap_or(usize::MAX);
         Self {
             queues: BTreeMap::new(),
-            classes: BTreeMap::new(),
+            classes: VecMap::new(),
             taken: Vec::new(),
             next_id: 0,
             served_idle: false,

@@ -1,7 +1,6 @@
 //! Asks each peer for its capabilities and its zone, once per session, and compares its size limits. The rules are in
 //! `wire/capabilities.rs`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,7 +11,7 @@ use super::{Driver, undecodable};
 use crate::config::{Config, Zone};
 use crate::node::relay::Features;
 use crate::transport::Lane;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 use crate::wire::calls::Service;
 use crate::wire::capabilities::{Capabilities, Capability};
 use crate::wire::limits::SizeLimits;
@@ -86,8 +85,8 @@ pub(super) fn serve(driver: &Driver, session: &Session, request: &[u8]) -> Bytes
 
 impl Driver {
     /// Returns the zones of this node and of the connected peers, as far as they have one.
-    pub(crate) fn zones(&self) -> BTreeMap<Peer, Zone> {
-        let mut zones = BTreeMap::new();
+    pub(crate) fn zones(&self) -> VecMap<Peer, Zone> {
+        let mut zones = VecMap::new();
         if let Some(zone) = &self.zone {
             zones.insert(self.node.me().clone(), zone.clone());
         }

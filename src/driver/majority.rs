@@ -2,7 +2,6 @@
 //!
 //! Lock order: the event hub, the stable view, the gap state.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,7 +19,7 @@ use crate::majority::{
 use crate::node::{Published, Settings, Status};
 use crate::runtime::sync::Mutex;
 use crate::transport::Lane;
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap, VecSet};
 use crate::view::Standing;
 use crate::wire::calls::{Declined, Service};
 
@@ -225,11 +224,11 @@ impl Majority {
     /// Passes the node's current view to the stable view, and returns the snapshot that it was read from.
     fn follow_view(&self, driver: &Driver, stable: &mut StableView) -> Arc<Published> {
         let published = driver.node.published();
-        let view: BTreeSet<Peer> = published.view.peers().cloned().collect();
+        let view: VecSet<Peer> = published.view.peers().cloned().collect();
         let is_alone = view.len() <= 1;
         // A peer announces its shutdown before it leaves the view, and has no vote from then on.
-        let ended: BTreeSet<&Peer> = stable.with_fate(Fate::Ended).collect();
-        let members: BTreeMap<Peer, Voting> = view
+        let ended: VecSet<&Peer> = stable.with_fate(Fate::Ended).collect();
+        let members: VecMap<Peer, Voting> = view
             .iter()
             .filter(|peer| !ended.contains(peer))
             .map(|peer| (peer.clone(), voting(driver, peer)))

@@ -4,21 +4,21 @@
 //! Broadcast receipts get that list through the relay. Requests, counts and lists get it from here, and add the nodes
 //! that were asked and gave no answer.
 
-use std::collections::BTreeSet;
-
 use super::Driver;
-use crate::types::NodeId;
+#[cfg(feature = "presence")]
+use crate::types::sort::sort;
+use crate::types::{NodeId, VecSet};
 
 /// Returns the other nodes that a complete result needs an answer from: the absent ones, and the result of `lookup`.
 /// If that is `None`, it stands for all connected nodes.
 pub(crate) async fn nodes_to_ask(
     driver: &Driver,
     lookup: impl Future<Output = Option<Vec<NodeId>>>,
-) -> BTreeSet<NodeId> {
+) -> VecSet<NodeId> {
     // Read before and after the lookup, which omits a node that returns or vanishes meanwhile.
     let mut absent = driver.absent_peers();
     let mut nodes = match lookup.await {
-        Some(holders) => BTreeSet::from_iter(holders),
+        Some(holders) => VecSet::from_iter(holders),
         None => connected_nodes(driver),
     };
     absent.extend(driver.absent_peers());
@@ -31,11 +31,11 @@ pub(crate) async fn nodes_to_ask(
 #[cfg(feature = "presence")]
 pub(crate) fn add_absent_nodes(driver: &Driver, missing: &mut Vec<NodeId>) {
     missing.extend(driver.absent_peers().into_iter().map(|peer| peer.node));
-    missing.sort_unstable();
+    sort(missing);
     missing.dedup();
 }
 
-fn connected_nodes(driver: &Driver) -> BTreeSet<NodeId> {
+fn connected_nodes(driver: &Driver) -> VecSet<NodeId> {
     let published = driver.node.published();
     published.connected.iter().map(|connected| connected.peer.node.clone()).collect()
 }

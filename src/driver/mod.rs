@@ -26,7 +26,6 @@
 //! * A *ticket* is a number that a caller passes with its request, and that the node returns with the result.
 //! * A *pipeline* is the state behind a `Publisher`. Its *credit* is the bytes that it may send before it consults its
 //!   congestion window again.
-//! * A peer is *absent* if it has vanished without an orderly shutdown, and so may still be running.
 
 pub(crate) mod accepted;
 mod broadcasts;

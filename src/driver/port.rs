@@ -3,14 +3,13 @@
 //! The node can be created only after the transport has started and chosen an incarnation. Reports made
 //! before then are buffered, within a byte limit, and replayed in order.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use super::Driver;
 use crate::runtime::sync::Mutex;
 use crate::transport::{Frame, Lane, Problem, Receiver};
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 /// Passes one of the transport's reports to the driver.
 type Report = Box<dyn FnOnce(&Arc<Driver>) + Send>;
@@ -42,7 +41,7 @@ struct Early {
     data: usize,
     rest: usize,
     /// The index of each peer's [`Input::Missed`]. Once a peer has one, all its later broadcasts are dropped.
-    missed: BTreeMap<Peer, usize>,
+    missed: VecMap<Peer, usize>,
 }
 
 impl Early {

@@ -7,6 +7,7 @@ use tokio::sync::{Notify, watch};
 
 use super::Driver;
 use super::port::Port;
+use crate::runtime::boxed_task::boxed;
 
 /// The progress of a scope's shutdown.
 #[derive(Default)]
@@ -35,7 +36,7 @@ impl Shutdown {
 
 /// Spawns the supervisor. It starts with the scope, so that stopping, which may happen in `Drop`, spawns no task.
 pub(super) fn spawn_supervisor(driver: &Arc<Driver>, port: Arc<Port>) {
-    driver.runtime.spawn(supervise(StopOnDrop(driver.clone()), port));
+    driver.runtime.spawn(boxed(supervise(StopOnDrop(driver.clone()), port)));
 }
 
 /// Completes the shutdown on drop. It exists before the supervisor task does, so the scope also stops if that task

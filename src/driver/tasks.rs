@@ -10,6 +10,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::Driver;
 use crate::runtime::bounded_yield::BoundedYield;
+use crate::runtime::boxed_task::{BoxedTask, boxed};
 use crate::runtime::panics::catch_future;
 use crate::runtime::sync::Mutex;
 use crate::transport::Cork;
@@ -25,13 +26,24 @@ pub(crate) struct Tasks {
     work_due: Notify,
 }
 
+async fn restart_after_panics(
+    driver: Arc<Driver>,
+    name: &'static str,
+    start: Box<dyn Fn(Arc<Driver>) -> BoxedTask + Send + Sync>,
+) {
+    while let Err(panicked) = catch_future(|| start(driver.clone())).await {
+        driver.stats.record_panic(name, panicked);
+        tokio::time::sleep(RESTART_DELAY).await;
+    }
+}
+
 impl Tasks {
     pub(super) fn new(runtime: Handle) -> Self {
         Self { runtime, running: Mutex::default(), work_due: Notify::new() }
     }
 
     /// Spawns a task that the shutdown aborts and waits for.
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+    fn spawn(&self, task: BoxedTask) -> AbortHandle {
         let task = self.runtime.spawn(task);
         let abort = task.abort_handle();
         let mut tasks = self.running.lock();
@@ -50,24 +62,19 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let driver = driver.clone();
-        self.spawn(async move {
-            while let Err(panicked) = catch_future(|| Box::pin(task(driver.clone()))).await {
-                driver.stats.record_panic(name, panicked);
-                tokio::time::sleep(RESTART_DELAY).await;
-            }
-        })
+        let start = Box::new(move |driver| boxed(task(driver)));
+        self.spawn(boxed(restart_after_panics(driver.clone(), name, start)))
     }
 
     /// Spawns a task that sends one response.
     pub(crate) fn spawn_reply(&self, reply: impl Future<Output = ()> + Send + 'static) {
-        drop(self.spawn(reply));
+        drop(self.spawn(boxed(reply)));
     }
 
     /// Spawns a task that the shutdown does not track. It must end by itself once the scope has stopped.
     #[cfg(feature = "history")]
     pub(crate) fn spawn_untracked(&self, task: impl Future<Output = ()> + Send + 'static) {
-        drop(self.runtime.spawn(task));
+        drop(self.runtime.spawn(boxed(task)));
     }
 
     /// Returns the number of running tasks.

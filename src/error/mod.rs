@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::config::ConfigError;
 use crate::transport::TransportError;
+use crate::types::sort::sort;
 use crate::types::{Group, Incarnation, MemberId, NameError, NodeId, Peer};
 
 /// The error returned by [`MusterBuilder::start`](crate::MusterBuilder::start). Nothing is left running.
@@ -402,7 +403,7 @@ pub struct DrainTimeout {
 impl DrainTimeout {
     /// Creates an error for a drain that is still waiting for the given nodes.
     pub fn new(mut waiting_for: Vec<NodeId>) -> Self {
-        waiting_for.sort_unstable();
+        sort(&mut waiting_for);
         waiting_for.dedup();
         Self {
             waiting_for,
@@ -420,7 +421,7 @@ impl DrainTimeout {
     /// Sets the caches that still have data to hand over.
     #[must_use]
     pub fn with_caches(mut self, mut caches: Vec<String>) -> Self {
-        caches.sort_unstable();
+        sort(&mut caches);
         self.caches = caches;
         self
     }
@@ -428,7 +429,7 @@ impl DrainTimeout {
     /// Sets the caches that no other node can take over ([`without_taker`](Self::without_taker)).
     #[must_use]
     pub fn with_nobody_for(mut self, mut caches: Vec<String>) -> Self {
-        caches.sort_unstable();
+        sort(&mut caches);
         self.without_taker = caches;
         self
     }

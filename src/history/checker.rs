@@ -6,7 +6,6 @@
 //!
 //! An answer comes from the primary's store, without confirmation by the replicas. It only decides which feeds read.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -21,7 +20,8 @@ use super::shared::Shared;
 use crate::cache::{Cache, PartitionId, Version};
 use crate::driver::gather::gather;
 use crate::requests;
-use crate::types::NodeId;
+use crate::runtime::boxed_task::boxed;
+use crate::types::{NodeId, VecMap};
 use crate::wire::capabilities::Capability;
 
 /// The most logs in one request. The primary holds a shard's lock while it compares them.
@@ -36,7 +36,7 @@ struct RoundFeed {
     is_unverified: bool,
 }
 
-type Feeds = BTreeMap<PartitionId, Vec<RoundFeed>>;
+type Feeds = VecMap<PartitionId, Vec<RoundFeed>>;
 
 /// Ends the task when dropped.
 pub(super) struct Checker(#[allow(dead_code, reason = "dropping it aborts the task")] JoinSet<()>);
@@ -44,7 +44,7 @@ pub(super) struct Checker(#[allow(dead_code, reason = "dropping it aborts the ta
 impl Checker {
     pub(super) fn start(shared: &Arc<Shared>) -> Self {
         let mut task = JoinSet::new();
-        task.spawn_on(run(shared.clone()), &shared.driver.runtime);
+        task.spawn_on(boxed(run(shared.clone())), &shared.driver.runtime);
         Self(task)
     }
 }
@@ -60,8 +60,8 @@ pub(super) fn answer(cache: &Cache, query: &[u8]) -> Vec<u8> {
 }
 
 /// Returns, for each partition of `since` that this node serves, the logs that have changed since the given version.
-fn changes(cache: &Cache, since: &BTreeMap<PartitionId, Option<Version>>) -> BTreeMap<PartitionId, Changes> {
-    let mut changes = BTreeMap::new();
+fn changes(cache: &Cache, since: &VecMap<PartitionId, Option<Version>>) -> VecMap<PartitionId, Changes> {
+    let mut changes = VecMap::new();
     for (partition, since) in since {
         if let Some((version, logs)) = cache.changed_logs(*partition, since.as_ref()) {
             let logs = logs.map(|logs| logs.iter().map(|log| log_hash(log)).collect());
@@ -105,8 +105,8 @@ async fn run(shared: Arc<Shared>) {
 /// partition.
 async fn round(
     shared: &Arc<Shared>,
-    mut checkpoints: BTreeMap<NodeId, Checkpoints>,
-) -> (BTreeMap<NodeId, Checkpoints>, bool) {
+    mut checkpoints: VecMap<NodeId, Checkpoints>,
+) -> (VecMap<NodeId, Checkpoints>, bool) {
     let feeds = Arc::new(feeds(shared).await);
     let driver = &shared.driver;
     let mut nodes: Vec<NodeId> = driver.sessions().iter().map(|session| session.peer.node.clone()).collect();
@@ -118,7 +118,7 @@ async fn round(
         let last = checkpoints.remove(&node).unwrap_or_default();
         async move { check_node(&shared, &node, &feeds, last).await }
     });
-    let checkpoints: BTreeMap<NodeId, Checkpoints> = answers.await.into_iter().collect();
+    let checkpoints: VecMap<NodeId, Checkpoints> = answers.await.into_iter().collect();
     let mut is_complete = true;
     for (partition, feeds) in &*feeds {
         if checkpoints.values().any(|answered| answered.contains_key(partition)) {
@@ -155,9 +155,9 @@ async fn feeds(shared: &Shared) -> Feeds {
 async fn check_node(shared: &Shared, node: &NodeId, feeds: &Feeds, mut last: Checkpoints) -> Checkpoints {
     let mut served: Vec<Served> = ask(shared, node, &Query::Versions).await.unwrap_or_default();
     served.retain(|(partition, _)| feeds.contains_key(partition));
-    let mut changes: BTreeMap<PartitionId, Changes> = match Comparison::query(&served, &last) {
+    let mut changes: VecMap<PartitionId, Changes> = match Comparison::query(&served, &last) {
         Some(query) if tells_changes(shared, node) => ask(shared, node, &query).await.unwrap_or_default(),
-        Some(_) | None => BTreeMap::new(),
+        Some(_) | None => VecMap::new(),
     };
     let mut checkpoints = Checkpoints::new();
     for (partition, hash) in served {

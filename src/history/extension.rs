@@ -2,7 +2,6 @@
 //!
 //! A drain waits for the publishes that began before it.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use crate::driver::Driver;
 use crate::driver::extension::{Extension, HandOver};
 use crate::requests::{self, Handler, Request};
 use crate::runtime::sync::Mutex;
+use crate::types::VecMap;
 
 /// A token that a publish holds from its first poll until it has finished. A drain waits for the earlier tokens.
 pub(super) type Accepted = Arc<()>;
@@ -23,7 +23,7 @@ pub(super) type Accepted = Arc<()>;
 #[derive(Default)]
 pub(crate) struct Histories {
     /// By the name of the history.
-    sweepers: Mutex<BTreeMap<String, AbortHandle>>,
+    sweepers: Mutex<VecMap<String, AbortHandle>>,
     handlers: Mutex<Vec<Handler>>,
     /// Shared by the publishes since the last call of `drain`, which therefore does not wait for later ones.
     accepted: Mutex<Accepted>,

@@ -11,7 +11,7 @@
 //! Invariant: a feed that is not unverified was equal to its head at its partition's checkpoint or later, on each node
 //! for which there is one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,7 +22,7 @@ use super::feed::MIN_INTERVAL;
 use super::interval::{GrowingInterval, MAX_INTERVAL};
 use crate::cache::operation::log::Mark;
 use crate::cache::{PartitionId, Version};
-use crate::types::NodeId;
+use crate::types::{NodeId, VecMap};
 
 /// The shortest pause between two rounds. A lost peer raises a gap in each group, and one round should serve them all.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
@@ -40,8 +40,8 @@ pub(super) enum Query {
     /// The reply is an `Option<Vec<usize>>`: the indices of those that differ, if the node serves the partition.
     Compare(PartitionId, Vec<(Bytes, Mark)>),
     /// Each partition comes with the version of its checkpoint, if it has one. The reply is a
-    /// `BTreeMap<PartitionId, Changes>` of those that the node serves. Needs the capability `HistoryChanges`.
-    Changes(BTreeMap<PartitionId, Option<Version>>),
+    /// `VecMap<PartitionId, Changes>` of those that the node serves. Needs the capability `HistoryChanges`.
+    Changes(VecMap<PartitionId, Option<Version>>),
 }
 
 /// The changes of a partition since a version.
@@ -68,7 +68,7 @@ pub(super) struct Checkpoint {
 }
 
 /// The checkpoints of the partitions that one node serves.
-pub(super) type Checkpoints = BTreeMap<PartitionId, Checkpoint>;
+pub(super) type Checkpoints = VecMap<PartitionId, Checkpoint>;
 
 /// The comparison of one partition with one node.
 #[derive(Debug)]
@@ -82,7 +82,7 @@ pub(super) struct Comparison {
 impl Comparison {
     /// Returns the query for the partitions that have moved on from their checkpoints, if any have.
     pub(super) fn query(served: &[Served], checkpoints: &Checkpoints) -> Option<Query> {
-        let mut moved = BTreeMap::new();
+        let mut moved = VecMap::new();
         for (partition, hash) in served {
             let last = checkpoints.get(partition);
             if last.is_none_or(|last| last.hash != *hash) {
@@ -121,7 +121,7 @@ pub(super) struct Rounds {
     due: Duration,
     interval: GrowingInterval,
     not_before: Duration,
-    checkpoints: BTreeMap<NodeId, Checkpoints>,
+    checkpoints: VecMap<NodeId, Checkpoints>,
 }
 
 impl Rounds {
@@ -130,7 +130,7 @@ impl Rounds {
             due: now + MAX_INTERVAL,
             interval: GrowingInterval::starting_at_max(MIN_INTERVAL),
             not_before: now,
-            checkpoints: BTreeMap::new(),
+            checkpoints: VecMap::new(),
         }
     }
 
@@ -147,18 +147,13 @@ impl Rounds {
     }
 
     /// Begins a round, and hands it the checkpoints. Only those that it renews remain.
-    pub(super) fn begin(&mut self, now: Duration) -> BTreeMap<NodeId, Checkpoints> {
+    pub(super) fn begin(&mut self, now: Duration) -> VecMap<NodeId, Checkpoints> {
         self.due = now + self.interval.advance();
         std::mem::take(&mut self.checkpoints)
     }
 
     /// Ends a round. It is complete if some node has answered for each partition that has feeds.
-    pub(super) fn end(
-        &mut self,
-        checkpoints: BTreeMap<NodeId, Checkpoints>,
-        is_complete: bool,
-        now: Duration,
-    ) {
+    pub(super) fn end(&mut self, checkpoints: VecMap<NodeId, Checkpoints>, is_complete: bool, now: Duration) {
         self.checkpoints = checkpoints;
         self.not_before = now + if is_complete { MIN_PAUSE } else { MIN_INTERVAL };
         if !is_complete {

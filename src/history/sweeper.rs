@@ -4,7 +4,6 @@
 //! It searches the partitions that this node serves after each change of the cache's status, and then at
 //! growing intervals. The work is recorded in the cache alone, so the next primary finds what a crash leaves.
 
-use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use super::interval::GrowingInterval;
 use super::shared::Shared;
 use crate::cache::{PartitionId, Version};
+use crate::types::VecMap;
 
 /// The shortest interval between two searches.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);
@@ -22,7 +22,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(250);
 /// Searches and merges until the node stops. The interval starts again at its minimum whenever a search finds work.
 pub(super) async fn run(shared: Arc<Shared>) {
     // The last write of each partition when it had nothing to merge.
-    let mut clean = BTreeMap::<PartitionId, Version>::new();
+    let mut clean = VecMap::<PartitionId, Version>::new();
     let mut due = Instant::now();
     let mut interval = GrowingInterval::starting_at_min(MIN_INTERVAL);
     let status = shared.cache.status_notifier();
@@ -43,7 +43,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 /// Merges the groups of each partition in turn, and the partitions concurrently. Returns `false` if it found any.
-async fn sweep(shared: &Arc<Shared>, clean: &mut BTreeMap<PartitionId, Version>) -> bool {
+async fn sweep(shared: &Arc<Shared>, clean: &mut VecMap<PartitionId, Version>) -> bool {
     let mut merges = JoinSet::new();
     for partition in PartitionId::all(shared.cache.config().partitions) {
         let Some((version, logs)) = shared.cache.forked_logs(partition, clean.get(&partition)) else {

@@ -6,10 +6,10 @@
 //!     └── says goodbye, or a later incarnation is in the view (from any state) ───▶ ended
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 /// The most peers that are remembered as absent, and as gone.
 pub(super) const MAX_REMEMBERED: usize = 1024;
@@ -34,7 +34,7 @@ struct Absence {
 #[derive(Clone, Debug)]
 pub(super) struct Absences {
     grace: Duration,
-    absent: BTreeMap<Peer, Absence>,
+    absent: VecMap<Peer, Absence>,
     /// Oldest first.
     gone: VecDeque<(Peer, Fate)>,
     count: u64,
@@ -43,7 +43,7 @@ pub(super) struct Absences {
 // Getters.
 impl Absences {
     pub(super) fn new(grace: Duration) -> Self {
-        Self { grace, absent: BTreeMap::new(), gone: VecDeque::new(), count: 0 }
+        Self { grace, absent: VecMap::new(), gone: VecDeque::new(), count: 0 }
     }
 
     pub(super) fn grace(&self) -> Duration {

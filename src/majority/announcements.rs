@@ -1,11 +1,9 @@
 //! Decides which peers must be sent this node's departures and ballot again.
 
-use std::collections::BTreeSet;
-
 use super::message::Vote;
 use super::term::Term;
 use super::{Audience, Voters};
-use crate::types::Peer;
+use crate::types::{Peer, VecSet};
 
 /// The state whose changes all peers are told of.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,7 +12,7 @@ pub(super) struct Summary {
     pub(super) vote: Vote,
     /// True while the scope is a replaced minority.
     pub(super) is_replaced: bool,
-    pub(super) absent: BTreeSet<Peer>,
+    pub(super) absent: VecSet<Peer>,
     /// The voters, or `None` while the vote is `AnyAgreed`, when a change of the voters needs no message.
     pub(super) voters: Option<Voters>,
 }
@@ -24,9 +22,9 @@ pub(super) struct Summary {
 pub(super) struct Announcements {
     told: Summary,
     /// The peers that have stopped being absent with the last change of `told`.
-    recently_gone: BTreeSet<Peer>,
+    recently_gone: VecSet<Peer>,
     /// The peers that wait for a node which is gone.
-    uninformed: BTreeSet<Peer>,
+    uninformed: VecSet<Peer>,
 }
 
 impl Announcements {
@@ -36,11 +34,11 @@ impl Announcements {
                 term: Term::ALONE,
                 vote: Vote::OnlyListed,
                 is_replaced: false,
-                absent: BTreeSet::new(),
+                absent: VecSet::new(),
                 voters: None,
             },
-            recently_gone: BTreeSet::new(),
-            uninformed: BTreeSet::new(),
+            recently_gone: VecSet::new(),
+            uninformed: VecSet::new(),
         }
     }
 

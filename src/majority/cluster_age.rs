@@ -5,12 +5,10 @@
 //! younger cluster has dropped a voter, it has the later term. The older one then moves to that term before the merge,
 //! because rule 4 would otherwise replace its voters.
 
-use std::collections::BTreeSet;
-
 use super::statements::Statements;
 use super::term::Term;
 use super::voters::{VoterSet, Voters};
-use crate::types::{Incarnation, Peer};
+use crate::types::{Incarnation, Peer, VecSet};
 
 /// The installed set that has the oldest node. That node's start dates the cluster.
 pub(super) struct OldestSet<'a>(&'a VoterSet);
@@ -29,7 +27,7 @@ impl<'a> OldestSet<'a> {
 
     /// Returns `true` if `other` neither succeeds this set nor belongs to an older cluster. A successor in the same
     /// term has all of this set's nodes that still run, such as the `members`.
-    fn displaces(&self, other: &VoterSet, members: &BTreeSet<Peer>) -> bool {
+    fn displaces(&self, other: &VoterSet, members: &VecSet<Peer>) -> bool {
         let lacks_member = self.0.peers.intersection(members).any(|peer| !other.peers.contains(peer));
         other.term == self.0.term && lacks_member && first_start(self.0) <= first_start(other)
     }
@@ -59,7 +57,7 @@ pub(super) fn is_behind_younger(own: &Voters, theirs: &Voters, me: &Peer, statem
 /// Removes the sets that a younger cluster has installed or promised, if they lack a majority among `members` and an
 /// older cluster's set has one. Also removes that cluster's own outdated promises, which lack one of its nodes among
 /// `members`.
-pub(super) fn remove_younger(sets: &mut Vec<VoterSet>, members: &BTreeSet<Peer>) {
+pub(super) fn remove_younger(sets: &mut Vec<VoterSet>, members: &VecSet<Peer>) {
     if sets.len() < 2 {
         return;
     }

@@ -4,11 +4,9 @@
 //! it the majority. The scope therefore stays provisional without a time limit, and its ballots tell new nodes so. That
 //! ends with `accept_loss`, or when the former voters would be the majority again by the other rules.
 
-use std::collections::BTreeSet;
-
 use super::term::Term;
 use super::{Shortfall, Voters};
-use crate::types::Peer;
+use crate::types::{Peer, VecSet};
 
 /// How the scope has got its voters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,7 +38,7 @@ impl FormerVoters {
     /// Returns `None` if `view` has a majority of them, or if all the others have restarted or ended.
     pub(super) fn shortfall(
         &self,
-        view: &BTreeSet<Peer>,
+        view: &VecSet<Peer>,
         has_ended: impl Fn(&Peer) -> bool,
     ) -> Option<Shortfall> {
         // A node that has joined later knows none of them, and waits for a peer's ballot.

@@ -1,6 +1,5 @@
 //! The messages about absent nodes and voters. Never reorder variants or fields.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -8,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::Voters;
 use super::term::Term;
 use crate::ring::key_hash;
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecSet};
 use crate::wire::capabilities::{Capabilities, Capability};
 
 /// One node's knowledge of former members.
@@ -53,7 +52,7 @@ pub(super) struct Proposal {
 }
 
 impl Proposal {
-    pub(super) fn new(members: &BTreeSet<Peer>, term: Term) -> Self {
+    pub(super) fn new(members: &VecSet<Peer>, term: Term) -> Self {
         Self { term, members: key_hash(&postcard::to_allocvec(members).unwrap_or_default()) }
     }
 }

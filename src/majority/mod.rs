@@ -8,9 +8,6 @@
 //! # Terms
 //! These add to the glossary of `guide/internals.md`.
 //!
-//! - The *members* are the nodes of the view that take part.
-//! - A former member is *absent* while it is awaited, and *overdue* after its grace period. It is *gone* once it has
-//!   *ended* (shut down or restarted) or is *given up* (no longer awaited, although it may still run).
 //! - A node tells its peers its *departures*, the absent and gone peers. Its ballot has its voters, and its vote on the
 //!   next ones.
 //! - A *proposal* names the next voters and their term. A *drop* is one that removes the missing voters.
@@ -74,11 +71,10 @@ mod term;
 mod tests;
 mod voters;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::runtime::timing::earliest;
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap, VecSet};
 
 pub(crate) use absences::Fate;
 use absences::{Absences, MAX_REMEMBERED};
@@ -121,11 +117,11 @@ pub(crate) struct Side {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Observation {
     /// The nodes in the view. A voter counts as present while it is here, member or not.
-    pub(crate) view: BTreeSet<Peer>,
+    pub(crate) view: VecSet<Peer>,
     /// The nodes of the view that take part, including this one.
-    pub(crate) members: BTreeMap<Peer, Voting>,
+    pub(crate) members: VecMap<Peer, Voting>,
     /// The members that are about to leave.
-    pub(crate) draining: BTreeSet<Peer>,
+    pub(crate) draining: VecSet<Peer>,
     /// True if every member has confirmed that its own members are the same.
     pub(crate) is_agreed: bool,
     /// True if this node has joined although the others disagree, because a link between them is broken.
@@ -135,7 +131,7 @@ pub(crate) struct Observation {
 /// The members of an observation as the next voters. Every ballot is compared with them.
 #[derive(Clone, Debug)]
 struct Members {
-    peers: BTreeSet<Peer>,
+    peers: VecSet<Peer>,
     hash: u64,
 }
 
@@ -150,13 +146,13 @@ impl Members {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Audience {
     All,
-    Only(BTreeSet<Peer>),
+    Only(VecSet<Peer>),
 }
 
 impl Audience {
     #[cfg(feature = "cache")]
     pub(crate) fn only(peer: &Peer) -> Self {
-        Self::Only(BTreeSet::from([peer.clone()]))
+        Self::Only(VecSet::from([peer.clone()]))
     }
 
     pub(crate) fn includes(&self, peer: &Peer) -> bool {
@@ -261,7 +257,7 @@ impl StableView {
 
     /// Returns the names of the voters.
     #[cfg(feature = "cache")]
-    pub(crate) fn voter_names(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn voter_names(&self) -> VecSet<NodeId> {
         self.voters.all().into_iter().map(|peer| peer.node.clone()).collect()
     }
 
@@ -391,7 +387,7 @@ impl StableView {
         self.seen.members.contains_key(peer)
     }
 
-    fn members(&self) -> BTreeSet<Peer> {
+    fn members(&self) -> VecSet<Peer> {
         self.members.peers.clone()
     }
 
@@ -658,7 +654,7 @@ impl StableView {
     }
 
     fn remove_votes_of_ended(&mut self) {
-        let ended: BTreeSet<&Peer> = self.absences.with_fate(Fate::Ended).collect();
+        let ended: VecSet<&Peer> = self.absences.with_fate(Fate::Ended).collect();
         if !ended.is_empty() {
             self.voters.remove(|peer| ended.contains(peer));
         }

@@ -1,13 +1,12 @@
 //! Translates the departures of release 0.1.2 and earlier, which name their voters without incarnations or a term.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::absences::{Absences, MAX_REMEMBERED};
 use super::message::Proposal;
 use super::term::Term;
 use super::{Departures, Observation, Voters};
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecSet};
 
 /// Returns `true` if the sender has given `peer` up, and not just nominated it for a drop.
 pub(super) fn has_given_up(departures: &Departures, peer: &Peer) -> bool {
@@ -60,7 +59,7 @@ impl OlderVoters {
             // The sender's voters replace this node's. They are only names, so the set starts empty, and each is
             // admitted once its incarnation is known.
             self.unmet = departures.stable.iter().take(MAX_REMEMBERED).cloned().collect();
-            voters.install(BTreeSet::new(), voters.term().max(Term::FIRST));
+            voters.install(VecSet::new(), voters.term().max(Term::FIRST));
             self.admit(seen, voters, absences);
         }
         // The sender has dropped some of this node's voters, without a vote.

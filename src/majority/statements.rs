@@ -2,12 +2,10 @@
 //!
 //! A peer votes in its ballot, or by nominations if it runs release 0.1.2.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::absences::MAX_REMEMBERED;
 use super::message::{Ballot, Departures, Proposal, Vote, Voting};
 use super::term::Term;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 
 /// The fields of a peer's last ballot that do not list voters.
 #[derive(Clone, Copy, Debug)]
@@ -21,16 +19,16 @@ struct Statement {
     ballot: Option<LastBallot>,
     /// The sets of voters in that ballot.
     promised: Vec<Proposal>,
-    absent: BTreeSet<Peer>,
-    nominated: BTreeSet<Peer>,
+    absent: VecSet<Peer>,
+    nominated: VecSet<Peer>,
 }
 
 /// The peers' statements on their current links.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Statements {
-    statements: BTreeMap<Peer, Statement>,
+    statements: VecMap<Peer, Statement>,
     /// The last message of each peer that is not in the view yet.
-    early: BTreeMap<Peer, (Departures, Option<Ballot>)>,
+    early: VecMap<Peer, (Departures, Option<Ballot>)>,
 }
 
 // Getters.
@@ -118,7 +116,7 @@ impl Statements {
         departures: &Departures,
         ballot: Option<&Ballot>,
     ) -> Vec<Peer> {
-        let absent: BTreeSet<Peer> = departures.absent.iter().take(MAX_REMEMBERED).cloned().collect();
+        let absent: VecSet<Peer> = departures.absent.iter().take(MAX_REMEMBERED).cloned().collect();
         let statement = self.statements.entry(from.clone()).or_default();
         let mut new: Vec<Peer> = absent.difference(&statement.absent).cloned().collect();
         // Release 0.1.2 sends an empty list of absent peers when it answers a message. That withdraws no nomination.

@@ -4,14 +4,12 @@
 //! The set is installed, and replaces the earlier ones, once all its nodes have promised it. The [`Term`] orders
 //! the sets.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
 use super::cluster_age::{self, OldestSet};
 use super::message::Proposal;
 use super::term::Term;
-use crate::types::Peer;
+use crate::types::{Peer, VecSet};
 
 /// The most sets that a node keeps. Each change of the members that is never confirmed adds one.
 const MAX_SETS: usize = 64;
@@ -33,7 +31,7 @@ impl Shortfall {
 /// A set of nodes that is, or may have become, the voters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct VoterSet {
-    pub(super) peers: BTreeSet<Peer>,
+    pub(super) peers: VecSet<Peer>,
     /// The term in which the set is installed, or would be.
     pub(super) term: Term,
     /// False if the set is only promised: some other node may have installed it.
@@ -70,17 +68,17 @@ impl Voters {
     }
 
     /// Returns the nodes of all sets.
-    pub(super) fn all(&self) -> BTreeSet<&Peer> {
+    pub(super) fn all(&self) -> VecSet<&Peer> {
         self.sets.iter().flat_map(|set| &set.peers).collect()
     }
 
     /// Returns the nodes of all sets that are not among `peers`.
-    pub(super) fn outside<'a>(&'a self, peers: &'a BTreeSet<Peer>) -> BTreeSet<&'a Peer> {
+    pub(super) fn outside<'a>(&'a self, peers: &'a VecSet<Peer>) -> VecSet<&'a Peer> {
         self.sets.iter().flat_map(|set| set.peers.difference(peers)).collect()
     }
 
     /// Returns the nodes of the installed sets.
-    pub(super) fn installed(&self) -> BTreeSet<&Peer> {
+    pub(super) fn installed(&self) -> VecSet<&Peer> {
         self.sets.iter().filter(|set| set.is_installed).flat_map(|set| &set.peers).collect()
     }
 
@@ -105,12 +103,12 @@ impl Voters {
     }
 
     /// Like [`Self::shortfall`], but without a search for each voter.
-    pub(super) fn shortfall_among(&self, chosen: &BTreeSet<Peer>) -> Option<Shortfall> {
+    pub(super) fn shortfall_among(&self, chosen: &VecSet<Peer>) -> Option<Shortfall> {
         self.sets.iter().find_map(|set| set.shortfall(set.peers.intersection(chosen)))
     }
 
     /// Returns the lowest term in which `peers` would succeed all other sets.
-    pub(super) fn next_term(&self, peers: &BTreeSet<Peer>) -> Term {
+    pub(super) fn next_term(&self, peers: &VecSet<Peer>) -> Term {
         let mut next = self.term.after_vote();
         for set in &self.sets {
             let least = if set.peers == *peers { set.term } else { set.term.after_vote() };
@@ -130,18 +128,18 @@ impl Voters {
 // Commands.
 impl Voters {
     /// Replaces all sets with `peers`.
-    pub(super) fn install(&mut self, peers: BTreeSet<Peer>, term: Term) {
+    pub(super) fn install(&mut self, peers: VecSet<Peer>, term: Term) {
         self.term = term;
         self.sets = vec![VoterSet { peers, term, is_installed: true }];
     }
 
     /// Installs `peers`, which include all voters, but keeps the promises of later terms.
-    pub(super) fn grow(&mut self, peers: BTreeSet<Peer>) {
+    pub(super) fn grow(&mut self, peers: VecSet<Peer>) {
         self.add(VoterSet { peers, term: self.term, is_installed: true });
     }
 
     /// Requires a majority of `peers` too, because another node may install them in `term`.
-    pub(super) fn promise(&mut self, peers: &BTreeSet<Peer>, term: Term) {
+    pub(super) fn promise(&mut self, peers: &VecSet<Peer>, term: Term) {
         // Every ballot repeats the promise, which then needs no copy.
         if !self.sets.iter().any(|set| set.term == term && set.peers == *peers) {
             self.add(VoterSet { peers: peers.clone(), term, is_installed: false });
@@ -176,7 +174,7 @@ impl Voters {
     }
 
     /// See [`cluster_age::remove_younger`].
-    pub(super) fn remove_younger(&mut self, members: &BTreeSet<Peer>) {
+    pub(super) fn remove_younger(&mut self, members: &VecSet<Peer>) {
         cluster_age::remove_younger(&mut self.sets, members);
     }
 

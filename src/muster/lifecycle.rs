@@ -11,6 +11,7 @@ use crate::driver::readiness::Reason;
 use crate::error::DrainTimeout;
 use crate::runtime::coop;
 use crate::runtime::timing::FOREVER;
+use crate::types::sort::sort;
 
 /// The interval at which a graceful shutdown checks for unfinished requests.
 const REQUEST_POLL: Duration = Duration::from_millis(5);
@@ -120,7 +121,7 @@ impl Muster {
             let is_over = is_finished(&left) && !awaits_absent && !awaits_seeds;
             if may_heal {
                 left.waiting_for.extend(absent.into_iter().map(|peer| peer.node));
-                left.waiting_for.sort_unstable();
+                sort(&mut left.waiting_for);
                 left.waiting_for.dedup();
             }
             // Checked last, because a stopping scope discards the state that was read above.

@@ -52,7 +52,7 @@ use std::sync::Arc;
 use indexmap::IndexMap;
 
 use crate::runtime::sync::Counter;
-use crate::types::{Group, Peer};
+use crate::types::{Group, Peer, VecMap};
 
 use super::effect::{JoinRefused, NodeEvent, Ticket};
 use super::hashing::{GroupKey, SeededState, reserve_one, shrink_queue, shrink_table};
@@ -596,7 +596,7 @@ impl<M: Clone> ClaimShard<M> {
 
     /// Sends the queued retractions to their current routers. Those for a disconnected router stay queued.
     pub(crate) fn flush(&mut self, ctx: &Context<'_>, output: &mut ShardOutput) {
-        let mut by_router: BTreeMap<Peer, Vec<Group>> = BTreeMap::new();
+        let mut by_router: VecMap<Peer, Vec<Group>> = VecMap::new();
         for group in &self.retracting {
             let router = ctx.published.router(group.as_bytes());
             by_router.entry(router.clone()).or_default().push(group.clone());

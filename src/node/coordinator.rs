@@ -49,12 +49,11 @@
 //! Outgoing messages are not queued. [`Coordinator::poll_transmit`] derives them from per-peer state, so a
 //! slow peer costs no extra memory and an obsolete message is never produced.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::ring::{Ring, RingConfig};
 use crate::runtime::sync::{Cell, Counter};
-use crate::types::{Incarnation, Lane, NodeId, Peer};
+use crate::types::{Incarnation, Lane, NodeId, Peer, VecMap, VecSet};
 use crate::view::{Standing, View, ViewHash};
 
 use super::agreement::{Agreement, PeerRecord};
@@ -73,7 +72,7 @@ use super::{Settings, Time};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Round {
     /// Connected members of the old view that have not acknowledged yet.
-    awaiting: BTreeSet<Peer>,
+    awaiting: VecSet<Peer>,
     version: u64,
     /// When to retransmit `Leaving` to the peers in `awaiting`.
     retry_at: Time,
@@ -121,7 +120,7 @@ pub(super) struct Coordinator {
     hash: ViewHash,
     /// View members whose link broke since the last commit. They have lost our rows and any messages in
     /// flight, and need a snapshot.
-    lost: BTreeSet<Peer>,
+    lost: VecSet<Peer>,
     round: Option<Round>,
     gather: Option<Gather>,
     /// Version of the current announcement.
@@ -164,7 +163,7 @@ impl Coordinator {
             peers: ConnectedPeers::default(),
             view,
             hash,
-            lost: BTreeSet::new(),
+            lost: VecSet::new(),
             round: None,
             gather: None,
             announced: 0,
@@ -255,9 +254,9 @@ impl Coordinator {
 
     /// Checks the coordinator's invariants.
     pub(super) fn check(&self) -> Result<(), String> {
-        let connected: BTreeSet<&Peer> = self.peers.iter().map(|r| &r.peer).chain([&self.me]).collect();
+        let connected: VecSet<&Peer> = self.peers.iter().map(|r| &r.peer).chain([&self.me]).collect();
         if self.round.is_none() && !self.superseded {
-            let view: BTreeSet<&Peer> = self.view.peers().collect();
+            let view: VecSet<&Peer> = self.view.peers().collect();
             if view != connected {
                 return Err(format!("view {view:?} differs from connections {connected:?} outside a round"));
             }
@@ -417,8 +416,8 @@ impl Coordinator {
     /// `table_digests` summarises our table by the source's connection number (`slot`).
     pub(super) fn schedule_heartbeats(
         &mut self,
-        claim_digests: &BTreeMap<NodeId, Digest>,
-        table_digests: &BTreeMap<u32, Digest>,
+        claim_digests: &VecMap<NodeId, Digest>,
+        table_digests: &VecMap<u32, Digest>,
         step: &mut Step<'_>,
     ) {
         // A node that is not `Ready` sends to all peers, because any of them may have missed its announcement.
@@ -542,7 +541,7 @@ impl Coordinator {
             }
             return self.republish(step);
         }
-        let mut awaiting: BTreeSet<Peer> =
+        let mut awaiting: VecSet<Peer> =
             self.view.peers().filter(|peer| self.peers.contains(peer)).cloned().collect();
         if self.parameters.rules.breaks(Mutation::NoPrepareGrow) && self.target_has_new_member() {
             awaiting.clear();

@@ -10,10 +10,8 @@
 //! A digest that has not changed is sent as its [summary](Digest::summary), so a quiet cluster's traffic does not grow
 //! with its groups. A router that lacks that digest requests a repair, and the source then sends the digest whole.
 
-use std::collections::BTreeMap;
-
 use crate::ring::key_hash;
-use crate::types::Group;
+use crate::types::{Group, VecMap};
 
 use super::message::Bucket;
 
@@ -27,7 +25,7 @@ struct Checksum {
 
 /// Maps each non-empty bucket to the checksum of its groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Digest(BTreeMap<u8, Checksum>);
+pub(crate) struct Digest(VecMap<u8, Checksum>);
 
 /// Returns the group's bucket: the top 8 bits of its stable hash.
 pub(crate) fn bucket_of(group: &Group) -> u8 {

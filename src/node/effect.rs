@@ -4,9 +4,9 @@
 //! need bounded memory however slowly the driver polls. Join results are never dropped. Events go into a
 //! bounded queue that drops the oldest.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
-use crate::types::{Group, Lane, NodeId, Peer};
+use crate::types::{Group, Lane, NodeId, Peer, VecSet};
 
 use super::hashing::shrink_queue;
 use super::message::Message;
@@ -121,7 +121,7 @@ const MAX_EVENTS: usize = 4096;
 pub(crate) struct Effects {
     joined: VecDeque<(Ticket, Result<(), JoinRefused>)>,
     changed: bool,
-    transmit: BTreeSet<Peer>,
+    transmit: VecSet<Peer>,
     work: bool,
     events: VecDeque<NodeEvent>,
     /// Number of events dropped on overflow since the driver last took this count.

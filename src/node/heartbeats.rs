@@ -1,11 +1,9 @@
 //! Heartbeats: which peers get one, and when a received one leads to a repair or to a report of this node's view.
 
-use std::collections::BTreeSet;
-
 use super::digest::{Digest, Repeats};
 use super::message::Bucket;
 use super::peers::ConnectedPeers;
-use crate::types::NodeId;
+use crate::types::{NodeId, VecSet};
 
 /// Spreads the heartbeats of a `Ready` node over several intervals.
 ///
@@ -24,7 +22,7 @@ impl HeartbeatRotation {
     }
 
     /// Selects the recipients of this interval; `None` means all peers.
-    pub(crate) fn next_recipients(&mut self, peers: &ConnectedPeers) -> Option<BTreeSet<NodeId>> {
+    pub(crate) fn next_recipients(&mut self, peers: &ConnectedPeers) -> Option<VecSet<NodeId>> {
         if peers.len() <= self.peers_per_interval {
             return None;
         }

@@ -3,6 +3,7 @@
 //! Shards are locked one at a time, so no result is an atomic snapshot.
 
 use super::{Node, Time};
+use crate::types::sort::sort;
 use crate::types::{Group, NodeId, Peer, VisitGroups};
 
 /// The sizes of a node's membership and routing tables.
@@ -35,7 +36,7 @@ impl<M: Clone> Node<M> {
         if self.holds(group) {
             nodes.push(self.me.node.clone());
         }
-        nodes.sort();
+        sort(&mut nodes);
         nodes
     }
 
@@ -59,7 +60,7 @@ impl<M: Clone> Node<M> {
     /// Lists the groups with claim state as `(group, state name, member count)`, sorted.
     pub fn claims(&self) -> Vec<(Group, &'static str, usize)> {
         let mut all: Vec<_> = self.claims.iter().flat_map(|shard| shard.with(|shard| shard.list())).collect();
-        all.sort();
+        sort(&mut all);
         all
     }
 
@@ -84,7 +85,7 @@ impl<M: Clone> Node<M> {
                 }));
             });
         }
-        all.sort();
+        sort(&mut all);
         all
     }
 

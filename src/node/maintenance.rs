@@ -4,12 +4,10 @@
 //! one digest scan and one repair scan per peer are scheduled at a time. The `rebalance` module runs the
 //! steps.
 
-use std::collections::BTreeMap;
-
 use super::Time;
 use super::scans::{Cursor, DigestScan, RepairScan};
 use super::settings::Settings;
-use crate::types::NodeId;
+use crate::types::{NodeId, VecMap};
 
 /// The result of [`Maintenance::handle_timeout`].
 pub(super) struct DueTimers {
@@ -34,7 +32,7 @@ pub(super) struct Maintenance {
     singleton_at: Time,
     sweep: Option<Cursor>,
     scan: Option<DigestScan>,
-    repairs: BTreeMap<NodeId, RepairScan>,
+    repairs: VecMap<NodeId, RepairScan>,
 }
 
 impl Maintenance {
@@ -46,7 +44,7 @@ impl Maintenance {
             singleton_at: now.saturating_add(settings.singleton_timeout),
             sweep: None,
             scan: None,
-            repairs: BTreeMap::new(),
+            repairs: VecMap::new(),
         }
     }
 

@@ -9,13 +9,12 @@
 //! and the sweep removes them later. This node's own members have no rows; a lookup consults the claim shard
 //! for them.
 
-use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 
 use indexmap::IndexMap;
 use smallvec::SmallVec;
 
-use crate::types::Group;
+use crate::types::{Group, VecMap};
 
 use super::Time;
 use super::hashing::{GroupKey, SeededState, reserve_one, shrink_table};
@@ -73,7 +72,7 @@ pub(crate) struct RowCounts {
 pub(crate) struct OccupancyShard {
     rows: IndexMap<Group, SmallVec<[Row; 1]>, SeededState>,
     /// Number of rows per slot, including tombstones.
-    counts: BTreeMap<u32, usize>,
+    counts: VecMap<u32, usize>,
     /// Number of rows that are not tombstones.
     present: usize,
     rules: Rules,
@@ -97,7 +96,7 @@ impl Hash for OccupancyShard {
 
 impl OccupancyShard {
     pub(crate) fn new(hasher: SeededState, rules: Rules) -> Self {
-        Self { rows: IndexMap::with_hasher(hasher), counts: BTreeMap::new(), present: 0, rules }
+        Self { rows: IndexMap::with_hasher(hasher), counts: VecMap::new(), present: 0, rules }
     }
 
     /// Iterates over the slots that have a live row for `group`.
@@ -247,7 +246,7 @@ impl OccupancyShard {
     }
 }
 
-fn decrement_count(counts: &mut BTreeMap<u32, usize>, slot: u32) {
+fn decrement_count(counts: &mut VecMap<u32, usize>, slot: u32) {
     if let Some(count) = counts.get_mut(&slot) {
         *count -= 1;
         if *count == 0 {

@@ -9,9 +9,9 @@
 //!
 //! An outbox is dropped with its connection. The view change that follows reissues the pending claims and retractions.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
-use crate::types::{Group, NodeId, Peer};
+use crate::types::{Group, NodeId, Peer, VecMap};
 
 use super::Time;
 use super::hashing::shrink_queue;
@@ -54,7 +54,7 @@ struct SentRetract {
 
 /// The outboxes of all connected peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Outboxes(BTreeMap<NodeId, Outbox>);
+pub(crate) struct Outboxes(VecMap<NodeId, Outbox>);
 
 impl Outboxes {
     /// Creates an empty outbox for a new connection.
@@ -100,14 +100,14 @@ pub(crate) struct Outbox {
     /// Unsent claims, as `(group, version)`.
     claims: VecDeque<(Group, u64)>,
     /// Unacknowledged `Claims` messages, by request id.
-    calls: BTreeMap<u64, Call>,
+    calls: VecMap<u64, Call>,
     /// Ids of the calls that are due for retransmission.
     retransmit: VecDeque<u64>,
     next_call: u64,
     claim_acks: Vec<u64>,
     retracts: VecDeque<QueuedRetract>,
     /// Unacknowledged retraction batches, by version.
-    retracts_in_flight: BTreeMap<u64, SentRetract>,
+    retracts_in_flight: VecMap<u64, SentRetract>,
     retract_acks: Vec<u64>,
     not_held: VecDeque<(Group, u64)>,
 }
@@ -119,12 +119,12 @@ impl Outbox {
             peer,
             slot,
             claims: VecDeque::new(),
-            calls: BTreeMap::new(),
+            calls: VecMap::new(),
             retransmit: VecDeque::new(),
             next_call: 1,
             claim_acks: Vec::new(),
             retracts: VecDeque::new(),
-            retracts_in_flight: BTreeMap::new(),
+            retracts_in_flight: VecMap::new(),
             retract_acks: Vec::new(),
             not_held: VecDeque::new(),
         }

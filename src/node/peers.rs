@@ -1,11 +1,9 @@
 //! The table of connected peers, as the view-change protocol (the `Coordinator`) keeps it.
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
-
 use super::agreement::{Agreement, PeerRecord};
 use super::published::{Connected, Published};
-use crate::types::{NodeId, Peer};
+use crate::types::sort::sort;
+use crate::types::{NodeId, Peer, VecMap};
 use crate::view::ViewHash;
 
 /// The records of the connected peers, whether or not they are in the view yet. Iteration is in order of name.
@@ -13,7 +11,7 @@ use crate::view::ViewHash;
 /// Each `hash` parameter is the hash of this node's committed view.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct ConnectedPeers {
-    records: BTreeMap<NodeId, PeerRecord>,
+    records: VecMap<NodeId, PeerRecord>,
     /// Number of view members that agree with this node's view. Maintained incrementally, because most messages
     /// recompute the status.
     agreeing: usize,
@@ -61,13 +59,13 @@ impl ConnectedPeers {
 
     /// Iterates over the peers whose names precede `node`.
     pub(crate) fn before(&self, node: &NodeId) -> impl Iterator<Item = &PeerRecord> {
-        self.records.range::<NodeId, _>(..node).map(|(_, record)| record)
+        self.records.before(node).iter().map(|(_, record)| record)
     }
 
     /// Iterates over the peers whose names follow `node`, or over all peers if it is `None`.
     pub(crate) fn after(&self, node: Option<&NodeId>) -> impl Iterator<Item = &PeerRecord> {
-        let start = node.map_or(Bound::Unbounded, Bound::Excluded);
-        self.records.range::<NodeId, _>((start, Bound::Unbounded)).map(|(_, record)| record)
+        let records = node.map_or(self.records.as_slice(), |node| self.records.after(node));
+        records.iter().map(|(_, record)| record)
     }
 
     /// Checks that the cached count of agreeing members is correct, and that every change has been published.
@@ -144,7 +142,7 @@ impl ConnectedPeers {
         let connected: Vec<Connected> = self.iter().map(describe).collect();
         let mut slots: Vec<(u32, u32)> =
             connected.iter().map(|connection| connection.slot).zip(0u32..).collect();
-        slots.sort_unstable();
+        sort(&mut slots);
         published.connected = connected.into();
         published.slots = slots.into();
         true

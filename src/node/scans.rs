@@ -1,7 +1,5 @@
 //! Incremental scans over a node's shards, for anti-entropy. Each step locks one shard for a bounded number of groups.
 
-use std::collections::BTreeMap;
-
 use super::Time;
 use super::claims::ClaimShard;
 use super::coordinator::{Coordinator, Step};
@@ -9,7 +7,7 @@ use super::digest::{Digest, bucket_of};
 use super::occupancy::OccupancyShard;
 use super::published::Published;
 use crate::runtime::sync::{Cell, Lock};
-use crate::types::{Group, NodeId, Peer};
+use crate::types::{Group, NodeId, Peer, VecMap};
 use crate::view::ViewHash;
 
 /// The position of a scan over all shards. Entries of `shard` below index `at` are still to be visited.
@@ -39,9 +37,9 @@ pub(super) struct DigestScan {
     claims_cursor: Cursor,
     rows_cursor: Cursor,
     /// Digests of this node's claims, by router.
-    claim_digests: BTreeMap<NodeId, Digest>,
+    claim_digests: VecMap<NodeId, Digest>,
     /// Digests of this node's table rows, by source slot.
-    table_digests: BTreeMap<u32, Digest>,
+    table_digests: VecMap<u32, Digest>,
 }
 
 impl DigestScan {
@@ -49,8 +47,8 @@ impl DigestScan {
         Self {
             claims_cursor: Cursor::START,
             rows_cursor: Cursor::START,
-            claim_digests: BTreeMap::new(),
-            table_digests: BTreeMap::new(),
+            claim_digests: VecMap::new(),
+            table_digests: VecMap::new(),
         }
     }
 

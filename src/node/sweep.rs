@@ -20,6 +20,7 @@ use super::rules::{Mutation, Rules};
 use super::settings::Settings;
 use crate::runtime::sync::Cell;
 use crate::types::Group;
+use crate::types::sort::sort_by_key;
 use crate::view::ViewHash;
 
 /// The sweep's snapshot of one connection.
@@ -67,7 +68,7 @@ impl<'a> SweepRules<'a> {
         settings: &'a Settings,
         now: Time,
     ) -> Self {
-        sources.sort_unstable_by_key(|source| source.slot);
+        sort_by_key(&mut sources, |source| source.slot);
         Self { published, sources, latest, settings, now }
     }
 

@@ -3,7 +3,6 @@
 //! A host that retires sends its farewell to every connected node, so that callers know that their unanswered calls
 //! have not run.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -30,7 +29,7 @@ use crate::driver::gather::gather;
 use crate::driver::readiness::Reason;
 use crate::requests::{self, Handler, Request, ServeError};
 use crate::runtime::sync::Mutex;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 /// The handler to which a node sends the name of a service that it has retired from.
 pub(super) const FAREWELL: &str = "muster.owners";
@@ -50,9 +49,9 @@ pub(crate) struct Services {
 #[derive(Default)]
 struct State {
     /// A retired host stays: it is still a member, and may have states that no other node has taken yet.
-    hosts: BTreeMap<ServiceName, Arc<Host>>,
+    hosts: VecMap<ServiceName, Arc<Host>>,
     /// [`Tenant::runs`] of each host.
-    runs: BTreeMap<ServiceName, Box<dyn Fn(u32) -> bool + Send>>,
+    runs: VecMap<ServiceName, Box<dyn Fn(u32) -> bool + Send>>,
     handlers: Vec<Handler>,
     tasks: JoinSet<()>,
 }

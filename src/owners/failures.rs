@@ -9,11 +9,11 @@
 //! the rest are *pinned* here. One start does not show that the outage is over, because it may not need the store. So
 //! they stay pinned until an actor starts a minute after a stop, or the starts of several keys in a row, last failed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::placement::Share;
 use super::suspicion::Suspicion;
+use crate::types::{VecMap, VecSet};
 
 /// The range of the pause between two tries, which doubles each time.
 const MIN_BACK_OFF: Duration = Duration::from_secs(5);
@@ -61,8 +61,8 @@ pub(crate) struct Finding {
 #[derive(Debug, Default)]
 pub(crate) struct Failures {
     /// The time since which each partition's acquire has failed.
-    failing: BTreeMap<u32, Duration>,
-    declined: BTreeSet<u32>,
+    failing: VecMap<u32, Duration>,
+    declined: VecSet<u32>,
     /// The partition of the last try. The declined partitions take turns, in case the state of one is the cause.
     tried: Option<u32>,
     /// When to ask for the next declined partition back.
@@ -70,19 +70,19 @@ pub(crate) struct Failures {
     back_off: Duration,
     suspicion: Suspicion,
     /// The partitions in which an actor has started since this node last acquired them.
-    running: BTreeSet<u32>,
+    running: VecSet<u32>,
     /// Those of them that will be declined, one after another.
-    queued: BTreeSet<u32>,
+    queued: VecSet<u32>,
     /// Once an actor has failed to stop, the time of the latest sign of an outage.
     pinned_since: Option<Duration>,
     /// The partitions that are declined because an actor could not start with its inherited state, each with the time
     /// at which that ends. The start of another key does not end it.
-    declined_states: BTreeMap<u32, Duration>,
+    declined_states: VecMap<u32, Duration>,
 }
 
 // Getters.
 impl Failures {
-    pub(super) fn declined(&self) -> BTreeSet<u32> {
+    pub(super) fn declined(&self) -> VecSet<u32> {
         let failing = self.declined.iter().chain(self.declined_states.keys()).copied();
         failing.chain(self.suspicion.under_test()).collect()
     }

@@ -1,6 +1,5 @@
 //! Runs a [`Service`]: its acquire, its calls one at a time, and its release.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use crate::cache::{PartitionId, Term};
 use crate::driver::member::report_panic;
 use crate::runtime::panics::catch_future;
 use crate::runtime::sync::Mutex;
+use crate::types::{VecMap, VecSet};
 
 /// For how long a partition's acquire must have failed before its state is suspected as the cause.
 const SUSPECT_STATE_AFTER: Duration = Duration::from_secs(10);
@@ -27,9 +27,9 @@ pub(super) struct Hooks<S> {
     host: Arc<Host>,
     service: S,
     /// The queues of the partitions that this node owns.
-    queues: Mutex<BTreeMap<u32, Arc<Queue>>>,
+    queues: Mutex<VecMap<u32, Arc<Queue>>>,
     /// The owned partitions whose acquire has succeeded.
-    acquired: Mutex<BTreeSet<u32>>,
+    acquired: Mutex<VecSet<u32>>,
 }
 
 impl<S> Hooks<S> {
@@ -122,7 +122,7 @@ struct Ownership<'a, S> {
     service: &'a S,
     partition: u32,
     queue: &'a Queue,
-    acquired: &'a Mutex<BTreeSet<u32>>,
+    acquired: &'a Mutex<VecSet<u32>>,
 }
 
 impl<S: Service> Ownership<'_, S> {

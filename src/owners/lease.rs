@@ -13,12 +13,11 @@
 //!
 //! The owner counts from before the answer and the member from the answer, so no network delay reverses the order.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::ServiceConfig;
 use super::rules::{Mutation, Rules};
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 
 /// The time that default links take to detect a crash. A lease can use it without delaying the takeover.
 const CRASH_DETECTION: Duration = Duration::from_secs(2);
@@ -77,11 +76,11 @@ pub(super) struct Granted {
     terms: Terms,
     rules: Rules,
     /// The members and the missing nodes.
-    peers: BTreeSet<Peer>,
+    peers: VecSet<Peer>,
     /// When this node last renewed each peer's lease.
-    renewed: BTreeMap<Peer, Duration>,
+    renewed: VecMap<Peer, Duration>,
     /// The time since which each missing node has been missing.
-    vanished: BTreeMap<Peer, Duration>,
+    vanished: VecMap<Peer, Duration>,
 }
 
 impl Granted {
@@ -89,9 +88,9 @@ impl Granted {
         Self {
             terms: Terms::of(config),
             rules: config.rules,
-            peers: BTreeSet::new(),
-            renewed: BTreeMap::new(),
-            vanished: BTreeMap::new(),
+            peers: VecSet::new(),
+            renewed: VecMap::new(),
+            vanished: VecMap::new(),
         }
     }
 
@@ -130,10 +129,10 @@ impl Granted {
     pub(super) fn handle_peers<'a>(
         &mut self,
         members: impl Iterator<Item = &'a Peer>,
-        missing: &BTreeSet<Peer>,
+        missing: &VecSet<Peer>,
         now: Duration,
     ) {
-        let mut peers: BTreeSet<Peer> = members.cloned().collect();
+        let mut peers: VecSet<Peer> = members.cloned().collect();
         peers.extend(missing.iter().cloned());
         // A node that has ended no longer holds a takeover back, but the leases that it has renewed still run. Their
         // times are unknown here, so this node's own records no longer bound the wait.
@@ -175,7 +174,7 @@ mod tests {
     #[test]
     fn a_member_that_ends_may_have_renewed_any_lease() {
         let mut granted = Granted::new(&ServiceConfig::new("s"));
-        let missing = BTreeSet::from([peer("c")]);
+        let missing = VecSet::from([peer("c")]);
         granted.handle_renewal(peer("c"), Duration::ZERO);
         granted.handle_peers([peer("b")].iter(), &missing, 3 * SECOND);
         assert!(!granted.have_ended(6 * SECOND));

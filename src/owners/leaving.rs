@@ -4,12 +4,11 @@
 //! lists them, and each sends its own state to the next owner once it has stopped. The lease of their node covers them
 //! as it covers an owner.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::host::Host;
 use super::wire::{Answer, Control, Grant};
-use crate::types::Peer;
+use crate::types::{Peer, VecSet};
 
 /// A guard that makes this node count an actor as not yet handed over, from the release of its partition until the
 /// drop. A drain waits for these.
@@ -82,7 +81,7 @@ pub(crate) async fn has_nothing_left(host: &Arc<Host>, partition: u32, holder: &
 
 /// Returns `true` if a member or this node, other than the `listed` ones, may have actors of the partition that it has
 /// yet to hand over.
-pub(crate) async fn is_any_left(host: &Arc<Host>, partition: u32, listed: &BTreeSet<Peer>) -> bool {
+pub(crate) async fn is_any_left(host: &Arc<Host>, partition: u32, listed: &VecSet<Peer>) -> bool {
     let mut members = host.table.lock().facts().members.clone();
     members.retain(|peer, _| !listed.contains(peer));
     let answers = host.ask_all(&members, Control::Leaving { partition }).await;

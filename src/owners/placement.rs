@@ -3,25 +3,24 @@
 //! Nodes that disagree about it only delay a hand-over: the claims alone decide who owns.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 
 use super::ServiceConfig;
 use super::name::Flavor;
 use crate::cache::PartitionId;
 use crate::ring::{Ring, RingConfig, key_hash};
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 
 /// The partitions that each node [declines](super::failures). A node of release 0.1.2 is not listed, because it does
 /// not know that it should stand in for another.
-pub(super) type Declined = BTreeMap<Peer, BTreeSet<u32>>;
+pub(super) type Declined = VecMap<Peer, VecSet<u32>>;
 
 /// One node's partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Share {
     /// The partitions for which the node is the first choice.
-    pub(super) placed: BTreeSet<u32>,
+    pub(super) placed: VecSet<u32>,
     /// The partitions that the node should own, once each declined partition has gone to another node.
-    pub(super) wanted: BTreeSet<u32>,
+    pub(super) wanted: VecSet<u32>,
 }
 
 #[derive(Debug)]
@@ -33,9 +32,9 @@ pub(super) struct Placement {
     /// partitions by the ring.
     is_balanced: bool,
     /// The nodes that get partitions.
-    takers: BTreeSet<Peer>,
+    takers: VecSet<Peer>,
     /// The first choice for each partition.
-    first: BTreeMap<u32, Peer>,
+    first: VecMap<u32, Peer>,
 }
 
 impl Placement {
@@ -44,13 +43,13 @@ impl Placement {
             name: config.placement.clone().unwrap_or_else(|| config.name.control()),
             partitions: config.partitions,
             is_balanced: config.name.flavor == Flavor::Actors && config.placement.is_none(),
-            takers: BTreeSet::new(),
-            first: BTreeMap::new(),
+            takers: VecSet::new(),
+            first: VecMap::new(),
         }
     }
 
     /// Recomputes the first choice for each partition, if the takers have changed.
-    pub(super) fn handle_takers(&mut self, takers: BTreeSet<Peer>) {
+    pub(super) fn handle_takers(&mut self, takers: VecSet<Peer>) {
         if takers != self.takers {
             self.takers = takers;
             self.first = if self.is_balanced { self.balanced() } else { self.on_ring() };
@@ -58,7 +57,7 @@ impl Placement {
     }
 
     /// Returns the share of `me`. A taker among the cache's `primaries` is the first choice for its partition.
-    pub(super) fn share(&self, me: &Peer, primaries: &BTreeMap<u32, Peer>, declined: &Declined) -> Share {
+    pub(super) fn share(&self, me: &Peer, primaries: &VecMap<u32, Peer>, declined: &Declined) -> Share {
         let mut share = Share::default();
         for (&partition, first) in &self.first {
             let primary = primaries.get(&partition).filter(|primary| self.takers.contains(*primary));
@@ -82,9 +81,9 @@ impl Placement {
     }
 
     /// Places each partition on the consistent-hash ring of the takers, as a cache does.
-    fn on_ring(&self) -> BTreeMap<u32, Peer> {
+    fn on_ring(&self) -> VecMap<u32, Peer> {
         let ring = Ring::of(self.takers.iter().map(|taker| taker.node.clone()), RingConfig::default());
-        let mut first = BTreeMap::new();
+        let mut first = VecMap::new();
         for id in PartitionId::all(self.partitions) {
             let node = ring.router_for(id.ring_key(&self.name));
             if let Some(taker) = self.takers.iter().find(|taker| Some(&taker.node) == node) {
@@ -95,15 +94,15 @@ impl Placement {
     }
 
     /// Rendezvous hashing with bounded loads: the heaviest pairs come first, and shares differ by at most one.
-    fn balanced(&self) -> BTreeMap<u32, Peer> {
+    fn balanced(&self) -> VecMap<u32, Peer> {
         let mut pairs = Vec::new();
         for partition in 0..self.partitions {
             pairs.extend(self.takers.iter().map(|taker| (partition, taker)));
         }
         pairs.sort_by_cached_key(|(partition, taker)| Reverse(self.weight(*partition, taker)));
         let least = self.partitions as usize / self.takers.len().max(1);
-        let mut loads: BTreeMap<&Peer, usize> = BTreeMap::new();
-        let mut first = BTreeMap::new();
+        let mut loads: VecMap<&Peer, usize> = VecMap::new();
+        let mut first = VecMap::new();
         for bound in [least, least + 1] {
             for (partition, taker) in &pairs {
                 let load = loads.entry(taker).or_default();
@@ -139,7 +138,7 @@ mod tests {
             let before = placement_on(nodes - 1);
             let after = placement_on(nodes);
             for taker in &after.takers {
-                let share = after.share(taker, &BTreeMap::new(), &Declined::new()).wanted.len();
+                let share = after.share(taker, &VecMap::new(), &Declined::new()).wanted.len();
                 assert!((64 / nodes..=64_usize.div_ceil(nodes)).contains(&share), "{share} on {nodes} nodes");
             }
             let moved = (0..64).filter(|partition| before.first[partition] != after.first[partition]).count();
@@ -153,8 +152,7 @@ mod tests {
         let first = placement.first[&0].clone();
         let others: Vec<Peer> = placement.takers.iter().filter(|taker| **taker != first).cloned().collect();
         let wanting = |declined: &Declined| {
-            let wants =
-                |taker: &&Peer| placement.share(taker, &BTreeMap::new(), declined).wanted.contains(&0);
+            let wants = |taker: &&Peer| placement.share(taker, &VecMap::new(), declined).wanted.contains(&0);
             placement.takers.iter().filter(wants).cloned().collect::<Vec<_>>()
         };
         // The third of the others runs release 0.1.2.

@@ -3,7 +3,7 @@
 //!
 //! A call that a node has not answered by its farewell has not run, and can be sent again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -23,7 +23,8 @@ use crate::driver::Driver;
 use crate::requests::handlers::BUDGET_BYTES;
 use crate::requests::{Outcomes, Request, RequestError};
 use crate::runtime::sync::Mutex;
-use crate::types::NodeId;
+use crate::types::sort::sort_by_key;
+use crate::types::{NodeId, VecMap};
 
 /// The time that one node gets to name an owner.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -55,7 +56,7 @@ struct Farewell {
 /// The state of a scope's calls to all services.
 #[derive(Default)]
 pub(super) struct Routes {
-    clients: BTreeMap<ServiceName, Arc<Client>>,
+    clients: VecMap<ServiceName, Arc<Client>>,
     /// Oldest first.
     farewells: VecDeque<Farewell>,
     /// When a peer last went down.
@@ -118,7 +119,7 @@ struct Hints {
     /// The node that has answered last.
     informant: NodeId,
     partitions: u32,
-    owners: BTreeMap<PartitionId, Location>,
+    owners: VecMap<PartitionId, Location>,
 }
 
 /// The state that this node's calls to one service share.
@@ -128,7 +129,7 @@ pub(super) struct Client {
     pub(super) lookups: Lookups,
     pub(super) outbox: Budget,
     pub(super) outcomes: Outcomes,
-    in_flight: Mutex<BTreeMap<NodeId, Arc<Budget>>>,
+    in_flight: Mutex<VecMap<NodeId, Arc<Budget>>>,
     hints: Mutex<Option<Hints>>,
     was_served: AtomicBool,
 }
@@ -183,7 +184,7 @@ impl Client {
         let informant = self.hints.lock().as_ref().map(|hints| hints.informant.clone());
         let mut links = driver.node.with_published(|published| published.connected.to_vec());
         // Suspect peers come last, and the peer that answered last time comes first.
-        links.sort_by_key(|link| (link.suspect, Some(&link.peer.node) != informant.as_ref()));
+        sort_by_key(&mut links, |link| (link.suspect, Some(&link.peer.node) != informant.as_ref()));
         // A node that is still starting, or is cut off, may just not have reached the servers.
         let mut may_be_served = !driver.obstacles().is_empty() || !driver.absent_peers().is_empty();
         for node in links.into_iter().map(|link| link.peer.node) {

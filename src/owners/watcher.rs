@@ -3,7 +3,6 @@
 //! The table decides from the resulting facts when to claim and release. Each member is sent this node's status, and on
 //! each new route its reports of the partitions.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +21,8 @@ use super::table::{MembershipFacts, Table};
 use super::wire::{Answer, Control, Link, REPORTS_PER_MESSAGE, Standing, Tenancy};
 use crate::cache::PartitionId;
 use crate::majority::Mandate;
-use crate::types::Peer;
+use crate::runtime::boxed_task::boxed;
+use crate::types::{Peer, VecMap, VecSet};
 
 /// The resolution of the table's timers.
 const TICK: Duration = Duration::from_millis(100);
@@ -32,13 +32,13 @@ const TICK: Duration = Duration::from_millis(100);
 struct Inputs {
     links: Vec<Link>,
     /// The nodes that have said goodbye.
-    ended: BTreeSet<Peer>,
+    ended: VecSet<Peer>,
     own: OwnState,
     has_joined: bool,
     misses_nodes: bool,
     excluded: bool,
     tenancy: Tenancy,
-    primaries: BTreeMap<u32, Peer>,
+    primaries: VecMap<u32, Peer>,
     roster_revision: u64,
 }
 
@@ -121,7 +121,7 @@ impl Watcher {
         }
         self.inform(members);
         for (partition, before) in promotions {
-            self.informers.spawn(promote(host.clone(), partition, before));
+            self.informers.spawn(boxed(promote(host.clone(), partition, before)));
         }
         if takes_over {
             let service = host.config.name.text.as_str();
@@ -147,8 +147,13 @@ impl Watcher {
         for (peer, route) in &members {
             if self.members.get(peer) != Some(route) {
                 let versions = self.version.subscribe();
-                self.informers.spawn(share_status(self.host.clone(), peer.clone(), route.clone(), versions));
-                self.informers.spawn(report_to(self.host.clone(), peer.clone(), route.clone()));
+                self.informers.spawn(boxed(share_status(
+                    self.host.clone(),
+                    peer.clone(),
+                    route.clone(),
+                    versions,
+                )));
+                self.informers.spawn(boxed(report_to(self.host.clone(), peer.clone(), route.clone())));
             }
         }
         self.members = members;
@@ -221,7 +226,7 @@ impl Watcher {
         let takers = roster.takers();
         let lacks_links = roster.lacks_links();
         // Only while a link is missing can a member need this node as a bridge for its hand-over.
-        let mut leaving = BTreeSet::new();
+        let mut leaving = VecSet::new();
         if lacks_links {
             leaving.extend(members.keys().filter(|peer| !takers.contains(*peer)).cloned());
         }
@@ -253,15 +258,15 @@ impl Watcher {
         drop(roster);
 
         // The two ends of a broken link can know different primaries, so the ring alone decides then.
-        let primaries = if lacks_links { &BTreeMap::new() } else { &inputs.primaries };
+        let primaries = if lacks_links { &VecMap::new() } else { &inputs.primaries };
         self.placement.handle_takers(takers);
         facts.share = self.placement.share(me, primaries, &declined);
         (facts, lease_end)
     }
 
     /// Returns the primary of each partition of the cache that the service is placed with, if that cache is open.
-    fn read_primaries(&self) -> BTreeMap<u32, Peer> {
-        let mut primaries = BTreeMap::new();
+    fn read_primaries(&self) -> VecMap<u32, Peer> {
+        let mut primaries = VecMap::new();
         if let Some(cache) = &self.host.placement
             && !cache.is_closed()
         {

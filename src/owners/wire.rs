@@ -2,7 +2,6 @@
 //!
 //! `clock` is a reading of the hybrid logical clock that tokens come from.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +11,7 @@ use super::Inherited;
 use super::branch::Branch;
 use crate::cache::Term;
 use crate::majority::{Ballot, Departures};
-use crate::types::{Incarnation, NodeId, Peer};
+use crate::types::{Incarnation, NodeId, Peer, VecSet};
 
 /// The maximum size of an encoded key, in bytes.
 pub(super) const MAX_KEY_LEN: usize = 4096;
@@ -124,7 +123,7 @@ pub(crate) enum Contents {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tenancy {
     /// The partitions that it fails to start.
-    pub(crate) declined: BTreeSet<u32>,
+    pub(crate) declined: VecSet<u32>,
     /// True while it may have actors, which can outlast its ownership of their partitions.
     pub(crate) has_actors: bool,
     /// True if the latest start of an actor there has failed.

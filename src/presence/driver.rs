@@ -22,7 +22,7 @@ use crate::driver::extension::{Extension, IncomingCall, Served};
 use crate::driver::session::Session;
 use crate::runtime::bounded_yield::BoundedYield;
 use crate::runtime::sync::Mutex;
-use crate::types::{Lane, Peer, VisitGroups};
+use crate::types::{Lane, Peer, VecMap, VisitGroups};
 use crate::wire::WireError;
 use crate::wire::calls::{Declined, Service};
 use crate::wire::capabilities::{Capabilities, Capability};
@@ -56,7 +56,7 @@ struct Sender {
 
 struct State {
     node: Node,
-    senders: BTreeMap<LinkId, Arc<Sender>>,
+    senders: VecMap<LinkId, Arc<Sender>>,
     /// The waiting callers, by the number of their entry, watcher or query.
     wakers: BTreeMap<u64, Waker>,
     /// True once a newer process with this node's name has replaced it. It then refuses commands, but still tells its
@@ -274,7 +274,7 @@ impl Extension for Presences {
     fn start(&self, driver: &Arc<Driver>) {
         let me = driver.node.me();
         let node = Node::new(me.clone(), Settings::default());
-        let mut state = State { node, senders: BTreeMap::new(), wakers: BTreeMap::new(), superseded: false };
+        let mut state = State { node, senders: VecMap::new(), wakers: BTreeMap::new(), superseded: false };
         state.add_sender(me, None);
         self.driver.get_or_init(|| Arc::downgrade(driver));
         *self.state.lock() = Some(state);

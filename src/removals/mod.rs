@@ -14,6 +14,7 @@ use crate::driver::extension::Extension;
 use crate::muster::Muster;
 use crate::requests::{self, Handler, Replies, Request, RequestError, wire};
 use crate::runtime::coop;
+use crate::types::sort::sort;
 use crate::types::{Group, NameError, NodeId};
 use crate::wire::capabilities::Capability;
 
@@ -165,7 +166,7 @@ fn summarize(driver: &Driver, Replies { replies, failed }: Replies) -> Removal {
             removal.missing.push(node);
         }
     }
-    removal.missing.sort_unstable();
+    sort(&mut removal.missing);
     removal
 }
 

@@ -1,6 +1,6 @@
 //! The calling side: a request to one node, and to the holders of a group.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::driver::{Driver, counting, missing};
 use crate::muster::Muster;
 use crate::runtime::coop;
 use crate::runtime::timing::FOREVER;
-use crate::types::{Group, NodeId};
+use crate::types::{Group, NodeId, VecSet};
 use crate::wire::calls::{Declined, Service};
 use crate::wire::capabilities::Capability;
 
@@ -207,7 +207,7 @@ impl Outgoing {
     }
 
     /// Returns the nodes that may hold `group`.
-    async fn holders(&self, group: &Group) -> BTreeSet<NodeId> {
+    async fn holders(&self, group: &Group) -> VecSet<NodeId> {
         let driver = &self.driver;
         let now = Instant::now();
         let lookup_deadline = now + LOOKUP_TIMEOUT.min(self.deadline.saturating_duration_since(now) / 2);

@@ -10,6 +10,7 @@ use crate::driver::counting::{self, FloodCause};
 use crate::error::CountError;
 use crate::muster::Muster;
 use crate::runtime::coop;
+use crate::types::sort::sort;
 use crate::types::{Group, NodeId};
 
 /// The routing of one group, returned by [`Muster::explain`]. `Display` gives a line for an operator.
@@ -78,7 +79,7 @@ pub(crate) async fn explain(driver: &Arc<Driver>, group: Group) -> Result<Explan
     let (router, holders) = counting::holders(driver, &group).await;
     let flood = holders.as_ref().err().copied();
     let mut holders = holders.unwrap_or_default();
-    holders.sort_unstable();
+    sort(&mut holders);
     Ok(Explanation {
         router,
         holders,

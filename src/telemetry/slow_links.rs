@@ -3,11 +3,10 @@
 //! A link's *delay* is its round trip above its shortest one, so distance does not count. Its *score* rises with each
 //! sample in which delayed frames wait, and falls with any other, so a burst does not count either.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::transport::link::LinkSample;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 const MAX_DELAY: Duration = Duration::from_millis(250);
 /// The highest score, at which a link is slow. It has recovered at 0.
@@ -45,7 +44,7 @@ impl Link {
 
 #[derive(Default)]
 pub(super) struct SlowLinks {
-    links: BTreeMap<Peer, Link>,
+    links: VecMap<Peer, Link>,
     has_named_self: bool,
 }
 

@@ -4,21 +4,20 @@
 //! * No wake-up is lost: a sender registers for notification before it retries `try_send`.
 //! * A sender that waits during one session never sends into the next session with the same peer.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::Notify;
 
 use super::{Frame, SendError};
 use crate::runtime::sync::Mutex;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 /// The senders that wait for capacity, with one notifier per peer.
 ///
 /// A notifier stays in the map until the session ends. If a wake-up removed it, a sender that had just looked
 /// it up would wait on a notifier that is never signalled again.
 #[derive(Debug, Default)]
-pub(crate) struct SendWaiters(Mutex<BTreeMap<Peer, Arc<Notifier>>>);
+pub(crate) struct SendWaiters(Mutex<VecMap<Peer, Arc<Notifier>>>);
 
 #[derive(Debug, Default)]
 struct Notifier {

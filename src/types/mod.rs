@@ -8,6 +8,9 @@ mod group;
 pub(crate) mod intern;
 mod lane;
 mod node_map;
+pub(crate) mod sort;
+mod vec_map;
+mod vec_set;
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -23,6 +26,8 @@ pub use group::Group;
 pub(crate) use group::VisitGroups;
 pub use lane::Lane;
 pub(crate) use node_map::NodeMap;
+pub(crate) use vec_map::VecMap;
+pub(crate) use vec_set::VecSet;
 
 /// The maximum length of a [`NodeId`], in bytes.
 pub const MAX_NODE_ID_LEN: usize = 255;

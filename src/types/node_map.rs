@@ -2,16 +2,16 @@
 
 use std::hash::{Hash, Hasher};
 
-use super::NodeId;
+use super::{NodeId, VecMap};
 
 /// The number of hint slots per entry. It is high so that few names collide in one slot.
 const HINTS_PER_ENTRY: usize = 32;
 
-/// A vector sorted by name. A lookup first tries the position that a hash table of hints suggests, and falls back to
-/// a binary search. Insertion and removal take linear time.
+/// A [`VecMap`] whose lookup first tries the position that a hash table of hints suggests, and falls back to a binary
+/// search. Insertion and removal take linear time.
 #[derive(Clone)]
 pub(crate) struct NodeMap<T> {
-    entries: Vec<(NodeId, T)>,
+    entries: VecMap<NodeId, T>,
     /// The likely position of a name, by the low bits of its hash. The length is a power of two, or zero.
     hints: Vec<u16>,
 }
@@ -21,15 +21,15 @@ impl<T> NodeMap<T> {
     fn position(&self, node: &NodeId) -> Option<usize> {
         let slot = node.cached_hash() as usize & self.hints.len().wrapping_sub(1);
         let hint = usize::from(*self.hints.get(slot)?);
-        match self.entries.get(hint) {
+        match self.entries.as_slice().get(hint) {
             Some((name, _)) if name == node => Some(hint),
-            Some(_) | None => self.search(node).ok(),
+            Some(_) | None => self.search(node),
         }
     }
 
     #[cold]
-    fn search(&self, node: &NodeId) -> Result<usize, usize> {
-        self.entries.binary_search_by(|(name, _)| name.cmp(node))
+    fn search(&self, node: &NodeId) -> Option<usize> {
+        self.entries.search(node).ok()
     }
 
     /// Rebuilds the hints after an insertion or a removal has shifted the entries.
@@ -46,13 +46,13 @@ impl<T> NodeMap<T> {
 
     #[inline]
     pub(crate) fn get(&self, node: &NodeId) -> Option<&T> {
-        self.entries.get(self.position(node)?).map(|(_, value)| value)
+        self.entries.as_slice().get(self.position(node)?).map(|(_, value)| value)
     }
 
     #[inline]
     pub(crate) fn get_mut(&mut self, node: &NodeId) -> Option<&mut T> {
         let at = self.position(node)?;
-        self.entries.get_mut(at).map(|(_, value)| value)
+        self.entries.value_at_mut(at)
     }
 
     /// Adds an entry, or replaces the value of the one with this name.
@@ -61,36 +61,35 @@ impl<T> NodeMap<T> {
             *existing = value;
             return;
         }
-        let (Ok(at) | Err(at)) = self.search(&node);
-        self.entries.insert(at, (node, value));
+        self.entries.insert(node, value);
         self.renew_hints();
     }
 
     pub(crate) fn remove(&mut self, node: &NodeId) -> Option<T> {
-        let (_, value) = self.entries.remove(self.position(node)?);
+        let value = self.entries.remove(node)?;
         self.renew_hints();
         Some(value)
     }
 
     /// Iterates in the order of the names.
     pub(crate) fn values(&self) -> impl ExactSizeIterator<Item = &T> {
-        self.entries.iter().map(|(_, value)| value)
+        self.entries.values()
     }
 
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.entries.iter_mut().map(|(_, value)| value)
+        self.entries.values_mut()
     }
 }
 
 impl<T> Default for NodeMap<T> {
     fn default() -> Self {
-        Self { entries: Vec::new(), hints: Vec::new() }
+        Self { entries: VecMap::new(), hints: Vec::new() }
     }
 }
 
 impl<T: std::fmt::Debug> std::fmt::Debug for NodeMap<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.entries.fmt(f)
+        self.entries.as_slice().fmt(f)
     }
 }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::{Lane, Peer};
+use crate::types::{Lane, Peer, VecMap};
 
 /// The limit on open calls to one peer and, separately, on that peer's requests being served.
 pub(crate) const MAX_OPEN: usize = 4096;
@@ -128,13 +128,13 @@ pub(crate) struct Calls<T> {
     open: BTreeMap<u64, OpenCall<T>>,
     deadlines: BTreeSet<(Duration, u64)>,
     /// The number of open calls to each peer that count towards [`MAX_OPEN`].
-    open_to: BTreeMap<Peer, usize>,
+    open_to: VecMap<Peer, usize>,
 }
 
 // Getters.
 impl<T> Calls<T> {
     pub(crate) fn new() -> Self {
-        Self { last: 0, open: BTreeMap::new(), deadlines: BTreeSet::new(), open_to: BTreeMap::new() }
+        Self { last: 0, open: BTreeMap::new(), deadlines: BTreeSet::new(), open_to: VecMap::new() }
     }
 
     /// Returns the number of open calls.
@@ -219,7 +219,7 @@ impl<T> Calls<T> {
 }
 
 /// Decrements the count of `peer`, and removes the entry at zero.
-fn release(counts: &mut BTreeMap<Peer, usize>, peer: &Peer) {
+fn release(counts: &mut VecMap<Peer, usize>, peer: &Peer) {
     if let Some(count) = counts.get_mut(peer) {
         *count = count.saturating_sub(1);
         if *count == 0 {

@@ -10,6 +10,7 @@ use crate::cache::driver::BATCH_BYTES;
 use crate::cache::operation::scope;
 use crate::cache::{CacheError, Operation, Options, Outcome, PartitionId, Record, WriteOp};
 use crate::runtime::coop;
+use crate::types::sort::sort_by_key;
 
 impl Cache {
     /// Writes one record. In a set it replaces the record with the same key; in a bag it is added to that
@@ -150,7 +151,7 @@ impl Cache {
                 chunks.len() > 0 && !failed.iter().any(|(failed, _)| failed == partition)
             });
         }
-        failed.sort_by_key(|(partition, _)| *partition);
+        sort_by_key(&mut failed, |(partition, _)| *partition);
         (applied, failed)
     }
 }

@@ -22,7 +22,6 @@
 //! * A notice precedes every other consensus message to a peer, and a founder starts a new attempt when it learns
 //!   of a higher one. All founders thus join under one index, beyond which none has applied an entry.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -32,7 +31,7 @@ use super::message::{GroupId, MAX_NODES, MAX_NUMBER};
 use super::{Consensus, Member, Promise};
 use crate::cache::error::CacheError;
 use crate::cache::replica::Mutation;
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap, VecSet};
 
 /// The ticks without a leader after which a viable member accepts its peers' notice that the group is defunct. That is
 /// enough time for two elections.
@@ -55,7 +54,7 @@ pub(crate) struct Defunct {
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
     /// The peers known to have ended, or `None` while some member may be unable to replace a group.
-    ended: Option<BTreeSet<Peer>>,
+    ended: Option<VecSet<Peer>>,
     /// The members that run a release which cannot decode a [`Defunct`] notice. While there is one, a group that
     /// still has a voter is not replaced. `None` until every member has announced its capabilities.
     outdated: Option<Vec<NodeId>>,
@@ -64,11 +63,11 @@ pub(super) struct Evidence {
     notice: Option<Defunct>,
     /// The index of the last notice for each earlier group, for the members that were cut off during several
     /// replacements.
-    earlier: BTreeMap<GroupId, u64>,
+    earlier: VecMap<GroupId, u64>,
     /// The peers that have been sent the notices on their current link.
-    notified: BTreeSet<Peer>,
+    notified: VecSet<Peer>,
     /// The peers that have reported a successor of this node's defunct group on their current link.
-    reporters: BTreeSet<Peer>,
+    reporters: VecSet<Peer>,
     repeat_at: Duration,
     /// The consecutive ticks without a leader, during which a successor could have been founded.
     leaderless_ticks: usize,
@@ -168,11 +167,11 @@ impl Consensus {
     }
 
     /// Returns the members of this node's established group that are not among `founders` and have not ended.
-    fn missing_members(&self, founders: &[Member]) -> BTreeSet<NodeId> {
-        let Some(group) = self.established() else { return BTreeSet::new() };
+    fn missing_members(&self, founders: &[Member]) -> VecSet<NodeId> {
+        let Some(group) = self.established() else { return VecSet::new() };
         let notice = if self.evidence.covers(group) { self.evidence.notice_for(&group.id) } else { None };
         if self.has_no_voter(group) && notice.is_none_or(|notice| notice.index == group.applied()) {
-            return BTreeSet::new();
+            return VecSet::new();
         }
         // A log that ends before the notice may list members that were removed long ago.
         let is_log_stale =
@@ -274,7 +273,7 @@ impl Consensus {
 impl Consensus {
     /// Sets the peers that are known to have ended, and the members that lack the capability for notices. `None`
     /// for `ended` keeps any group from being replaced. It takes effect with the next input.
-    pub(crate) fn set_evidence(&mut self, ended: Option<BTreeSet<Peer>>, outdated: Option<Vec<NodeId>>) {
+    pub(crate) fn set_evidence(&mut self, ended: Option<VecSet<Peer>>, outdated: Option<Vec<NodeId>>) {
         self.evidence.ended = ended;
         self.evidence.outdated = outdated;
     }

@@ -8,17 +8,16 @@
 //! The hold has a deadline, because a partition with all its owners must keep serving if the group stays out of reach.
 //! A peer that knows of a restart has sent its [notice](super::restarts) by then.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::types::Peer;
+use crate::types::{Peer, VecSet};
 
 #[derive(Debug, Default)]
 pub(crate) struct Hold {
     /// Until this time, each peer that connects is awaited.
     deadline: Duration,
     /// The peers that have connected, and have not granted a lease since.
-    awaited: BTreeSet<Peer>,
+    awaited: VecSet<Peer>,
     /// The highest Raft index in the grants that were awaited.
     needed_index: u64,
 }

@@ -10,10 +10,10 @@
 //! * **A lease is not granted during a takeover.** The cache node, which exchanges the messages, ignores a
 //!   request from a peer outside its view or from one that it has proposed to replace.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 /// The duration of a lease at its holder.
 pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(1500);
@@ -34,8 +34,8 @@ struct HeldLease {
 /// The leases that one node has granted and holds; see the [module](self).
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
-    granted: BTreeMap<Peer, Duration>,
-    held: BTreeMap<Peer, VecDeque<HeldLease>>,
+    granted: VecMap<Peer, Duration>,
+    held: VecMap<Peer, VecDeque<HeldLease>>,
     next_renewal: Option<Duration>,
 }
 

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::log::Log;
 use super::raft_id;
 use super::state::{Change, EntryPayload, Member, Role, State};
+use crate::types::sort::sort;
 
 /// The maximum number of entries in a received message.
 const MAX_ENTRIES: usize = 4096;
@@ -366,7 +367,7 @@ impl GroupSnapshot {
 
     fn is_sound(&self) -> bool {
         let mut all: Vec<_> = self.voters.iter().chain(&self.learners).collect();
-        all.sort_unstable();
+        sort(&mut all);
         let distinct = all.windows(2).all(|pair| pair[0] != pair[1]);
         let known = all.iter().all(|id| **id != 0 && self.state.members.contains_key(id));
         let numbers = 1..=MAX_NUMBER;

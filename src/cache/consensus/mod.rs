@@ -93,14 +93,14 @@
 //! freezes its part in the lower one but keeps that state, and resumes it if the lower group turns out to be
 //! established.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Mutation, Rules, Zones};
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap, VecSet};
 
 mod defunct;
 mod group;
@@ -178,7 +178,7 @@ struct Promise {
 struct Founding {
     group: GroupId,
     founders: Vec<Member>,
-    joined: BTreeSet<Member>,
+    joined: VecSet<Member>,
     retry_at: Duration,
 }
 
@@ -192,9 +192,9 @@ pub struct Consensus {
     /// The target number of voters.
     voters: usize,
     seed: u64,
-    members: BTreeSet<Member>,
+    members: VecSet<Member>,
     /// The members that are about to leave.
-    draining: BTreeSet<Peer>,
+    draining: VecSet<Peer>,
     zones: Zones,
     /// True if the view is complete.
     complete: bool,
@@ -208,7 +208,7 @@ pub struct Consensus {
     group: Option<Group>,
     evidence: Evidence,
     recovery: Recovery,
-    proposals: BTreeMap<PartitionId, Proposal>,
+    proposals: VecMap<PartitionId, Proposal>,
     withdrawals: Withdrawals,
     next_tick: Duration,
     effects: VecDeque<ConsensusEffect>,
@@ -220,14 +220,14 @@ impl Consensus {
     /// Creates a member that knows no group. Founding one takes `expected` nodes. The group has
     /// `2 * replicas - 1` voters, or `expected` if that is fewer. `seed` determines the election timeouts.
     pub fn new(me: Member, expected: usize, replicas: usize, seed: u64, now: Duration) -> Self {
-        let members = BTreeSet::from([me.clone()]);
+        let members = VecSet::from([me.clone()]);
         Self {
             me,
             expected: expected.max(1),
             voters: (2 * replicas.max(1) - 1).min(expected.max(1)),
             seed,
             members,
-            draining: BTreeSet::new(),
+            draining: VecSet::new(),
             zones: Zones::default(),
             complete: false,
             promised: None,
@@ -237,7 +237,7 @@ impl Consensus {
             group: None,
             evidence: Evidence::default(),
             recovery: Recovery::default(),
-            proposals: BTreeMap::new(),
+            proposals: VecMap::new(),
             withdrawals: Withdrawals::default(),
             next_tick: now + TICK,
             effects: VecDeque::new(),
@@ -321,7 +321,7 @@ impl Consensus {
     /// partition's only owner.
     ///
     /// `confirmed` has the peers that know of the drain, each with its applied index when it confirmed that.
-    pub(crate) fn needs_me(&self, confirmed: &BTreeMap<Peer, u64>) -> bool {
+    pub(crate) fn needs_me(&self, confirmed: &VecMap<Peer, u64>) -> bool {
         let Some(group) = self.active() else { return false };
         if !self.is_viable() {
             // The leader may already have established the group with this node's vote.
@@ -415,7 +415,7 @@ impl Consensus {
     /// Handles a membership change. `complete` is true if discovery has settled, every node in the view has
     /// announced whether it participates, and no other is about to join.
     pub fn handle_members(&mut self, members: &BTreeSet<Member>, complete: bool, now: Duration) {
-        self.members.clone_from(members);
+        self.members = members.iter().cloned().collect();
         self.members.insert(self.me.clone());
         self.complete = complete;
         self.judge_group(now);
@@ -424,7 +424,7 @@ impl Consensus {
     }
 
     /// Sets the members that are about to leave. It takes effect with the next input.
-    pub(crate) fn set_draining(&mut self, draining: BTreeSet<Peer>) {
+    pub(crate) fn set_draining(&mut self, draining: VecSet<Peer>) {
         self.draining = draining;
     }
 
@@ -535,7 +535,7 @@ impl Consensus {
     /// Starts an attempt if no group is viable and this node is the lowest member of a complete view of
     /// at least `expected` distinct nodes.
     fn consider_founding(&mut self, now: Duration) {
-        let names: BTreeSet<&NodeId> = self.members.iter().map(|member| &member.peer.node).collect();
+        let names: VecSet<&NodeId> = self.members.iter().map(|member| &member.peer.node).collect();
         let enough_nodes = self.complete && names.len() == self.members.len() && names.len() >= self.expected;
         let first = self.members.first() == Some(&self.me);
         let founders: Vec<_> = self.members.iter().cloned().collect();
@@ -552,7 +552,7 @@ impl Consensus {
         let group = GroupId { attempt: self.last_attempt, founder: self.me.clone() };
         self.promised = Some(Promise { group: group.clone(), founders: founders.clone() });
         self.next_founding = now + FOUNDING_INTERVAL;
-        let joined = BTreeSet::from([self.me.clone()]);
+        let joined = VecSet::from([self.me.clone()]);
         self.founding = Some(Founding { group, founders, joined, retry_at: now });
         self.begin_if_all_joined();
     }
@@ -770,7 +770,7 @@ impl Consensus {
         });
         self.withdrawals.handle_refused(&progress.refused);
         if progress.restored {
-            progress.decided.extend(state.configs.keys());
+            progress.decided.extend(state.configs.keys().copied());
         }
         self.effects.extend(progress.decided.into_iter().map(ConsensusEffect::Decided));
         self.judge_group(now);

@@ -10,13 +10,11 @@
 //! * Inherited epoch counters and the successor's log start at the next multiple of [`GENERATION`]. They are
 //!   therefore above everything that the old group decided, including decisions that no founder learned.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::message::{GroupId, MAX_NUMBER};
 use super::{Consensus, Decided, Member};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::Mutation;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 
 /// The range of epoch counters and log indices that one group may use.
 const GENERATION: u64 = 1 << 32;
@@ -35,7 +33,7 @@ impl Decided {
 
 /// The state from which a new group starts.
 pub(super) struct Inheritance {
-    pub(super) configs: BTreeMap<PartitionId, Decided>,
+    pub(super) configs: VecMap<PartitionId, Decided>,
     /// The log index that stands for `configs`.
     pub(super) first_index: u64,
 }
@@ -44,7 +42,7 @@ pub(super) struct Inheritance {
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
     /// The newest configs that the founders have reported to this node.
-    inheritance: BTreeMap<PartitionId, Decided>,
+    inheritance: VecMap<PartitionId, Decided>,
     /// The last group that this node knew to be established, possibly only from a peer.
     established: Option<GroupId>,
     /// True if the replicas may hold configs of an earlier group.
@@ -116,7 +114,7 @@ impl Consensus {
         if present >= majority {
             return Vec::new();
         }
-        let admitted: BTreeSet<&Member> = group.state().members.values().collect();
+        let admitted: VecSet<&Member> = group.state().members.values().collect();
         let unadmitted = self.members.iter().filter(|member| !admitted.contains(member));
         unadmitted.map(|member| (&member.peer, &group.id)).collect()
     }

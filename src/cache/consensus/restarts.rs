@@ -7,18 +7,16 @@
 //! A node ignores a sender in another group, unless that sender has reported a successor of the node's own group. So
 //! the notices of [`defunct`](super::defunct) groups go first.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::Decided;
 use crate::cache::partition::PartitionId;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 
 #[derive(Debug, Default)]
 pub(crate) struct RestartNotices {
     /// The last announced [`Decided::born`] of each restarted partition.
-    announced: BTreeMap<PartitionId, u64>,
+    announced: VecMap<PartitionId, u64>,
     /// The peers that have been sent all of `announced` on their current link.
-    notified: BTreeSet<Peer>,
+    notified: VecSet<Peer>,
 }
 
 impl RestartNotices {
@@ -42,8 +40,8 @@ impl RestartNotices {
         if restarted.peek().is_none() {
             return due;
         }
-        let peers: BTreeSet<Peer> = peers.cloned().collect();
-        let new_peers = &peers - &self.notified;
+        let peers: VecSet<Peer> = peers.cloned().collect();
+        let new_peers: VecSet<Peer> = peers.difference(&self.notified).cloned().collect();
         for (partition, config) in restarted {
             let receivers = if self.is_announced(partition, config) { &new_peers } else { &peers };
             self.announced.insert(partition, config.born);

@@ -5,15 +5,13 @@
 //! counter is one above its predecessor's, and its primary was an owner in that predecessor, unless the
 //! partition restarts.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use super::message::MAX_NUMBER;
 use super::raft_id;
 use crate::cache::partition::PartitionId;
 use crate::cache::version::Epoch;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 /// A member of a Raft group: one opening of the cache on one incarnation of a node. A cache that is closed
 /// and reopened has lost its log and its vote, as after a restart, so it is a new member.
@@ -133,9 +131,9 @@ pub(super) enum EntryPayload {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct State {
     pub(super) established: bool,
-    pub(super) configs: BTreeMap<PartitionId, Decided>,
+    pub(super) configs: VecMap<PartitionId, Decided>,
     /// The voters and learners, by Raft ID.
-    pub(super) members: BTreeMap<u64, Member>,
+    pub(super) members: VecMap<u64, Member>,
 }
 
 impl State {

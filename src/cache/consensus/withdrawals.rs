@@ -5,16 +5,16 @@
 //! their order, and only a leader accepts a restart. Once the marker is applied, an earlier restart has thus been
 //! applied too, or is in a log that can no longer win an election.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Change, Decided, Proposal};
 use crate::cache::partition::PartitionId;
 use crate::cache::version::Epoch;
+use crate::types::VecMap;
 
 #[derive(Debug, Default)]
 pub(super) struct Withdrawals {
-    in_doubt: BTreeMap<PartitionId, Change>,
+    in_doubt: VecMap<PartitionId, Change>,
     /// Numbers the markers, so that a duplicate of an earlier one does not count.
     count: u64,
     /// The marker of the latest withdrawal, until it is applied. It covers all partitions.

@@ -23,7 +23,6 @@ mod shards;
 mod stats;
 mod turns;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +38,7 @@ use crate::driver::session::Session;
 use crate::driver::{Driver, random_seed};
 use crate::runtime::sync::{Mutex, RwLock};
 use crate::transport::{Frame, Lane};
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 use crate::wire::capabilities::Capabilities;
 use crate::wire::{self, CacheHead, WireError};
 
@@ -57,7 +56,7 @@ pub(crate) struct Caches {
     /// Held while a cache is opened and while a peer is added or removed. A new cache therefore learns of each
     /// connected peer exactly once: when it is opened, or from `peer_up`.
     registry: Mutex<Registry>,
-    open: RwLock<BTreeMap<String, Arc<HostedCache>>>,
+    open: RwLock<VecMap<String, Arc<HostedCache>>>,
     /// Locked only by the scope's timer, before any other lock.
     balance: Mutex<balance::BalanceCheck>,
 }
@@ -66,7 +65,7 @@ pub(crate) struct Caches {
 #[derive(Default)]
 struct Registry {
     /// The send queues of the connected peers.
-    links: BTreeMap<Peer, Arc<Outbound>>,
+    links: VecMap<Peer, Arc<Outbound>>,
     /// The names of the caches that this incarnation has closed.
     closed: Vec<String>,
     stopped: bool,

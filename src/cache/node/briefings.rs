@@ -10,14 +10,12 @@
 //!   in a minority, all of them fail the `majority` check.
 //! * While the nodes disagree, partitions continue without an absent peer only if every participant misses it too.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde::{Deserialize, Serialize};
 
 use super::peers::Peers;
 use crate::majority::Shortfall;
 use crate::ring::key_hash;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 use crate::wire::capabilities::Capability;
 
 /// One participant's report. It is sent on each link, and again when it changes. Needs the capability `CacheSplits`.
@@ -40,8 +38,8 @@ impl Briefing {
 pub(super) struct Briefings {
     own: Briefing,
     /// The peers that have been sent a briefing, each with whether it equals `own`.
-    sent: BTreeMap<Peer, bool>,
-    received: BTreeMap<Peer, Briefing>,
+    sent: VecMap<Peer, bool>,
+    received: VecMap<Peer, Briefing>,
     /// True if some peer may lack the current briefing.
     is_due: bool,
 }
@@ -76,7 +74,7 @@ impl Briefings {
 
     /// Returns `false` if `briefing` can decide nothing yet: its sender misses the same nodes as before, and one of the
     /// `participants` still names other ones.
-    pub(super) fn record(&mut self, from: &Peer, briefing: Briefing, participants: &BTreeSet<Peer>) -> bool {
+    pub(super) fn record(&mut self, from: &Peer, briefing: Briefing, participants: &VecSet<Peer>) -> bool {
         let earlier = self.received.get(from).map_or(&[][..], |earlier| &earlier.absent);
         let has_other_absences = earlier != briefing.absent;
         self.received.insert(from.clone(), briefing);
@@ -91,7 +89,7 @@ impl Briefings {
 
     /// Updates the hash of the participants. Returns `true` if every participant that sends briefings has reported the
     /// same hash, so that the participants may become the voters.
-    pub(super) fn compare(&mut self, live: &BTreeSet<Peer>, peers: &Peers, me: &Peer) -> bool {
+    pub(super) fn compare(&mut self, live: &VecSet<Peer>, peers: &Peers, me: &Peer) -> bool {
         let members = key_hash(&postcard::to_allocvec(live).unwrap_or_default());
         if self.own.members != members {
             self.own.members = members;

@@ -23,7 +23,7 @@
 //!   if it expires early.
 //! * A peer without the capability `CacheExpiry` is never asked, so it never receives a deadline.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -37,7 +37,7 @@ use crate::cache::store::Entry;
 use crate::cache::term::{Marks, Record};
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 use crate::wire::capabilities::Capability;
 
 /// Two clocks are assumed to drift apart by at most the elapsed time divided by this (200 ppm).
@@ -64,7 +64,7 @@ impl ClockMessage {
 /// The clocks of the peers that this shard has asked on the current link.
 #[derive(Debug, Default)]
 pub(super) struct Clocks {
-    by_peer: BTreeMap<Peer, PeerClock>,
+    by_peer: VecMap<Peer, PeerClock>,
 }
 
 /// A lower bound of a peer's clock minus ours.

@@ -9,13 +9,12 @@
 //!   is still on its way, and like one it is lost with its link.
 //! * The wait counts against the operation's timeout, and lasts at most [`MAX_WAIT`].
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::commands::ForwardCommand;
 use crate::cache::partition::PartitionId;
 use crate::runtime::timing::earliest;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 /// The longest wait, after which the operation is refused. It covers a round trip on a link that lags by a second.
 const MAX_WAIT: Duration = Duration::from_secs(2);
@@ -35,7 +34,7 @@ struct Entry {
 #[derive(Debug, Default)]
 pub(super) struct Deferred {
     /// In the order of arrival. No list is empty.
-    by_partition: BTreeMap<PartitionId, Vec<Entry>>,
+    by_partition: VecMap<PartitionId, Vec<Entry>>,
     bytes: usize,
     /// No later than the end of any wait.
     wake: Option<Duration>,

@@ -9,6 +9,7 @@ use crate::cache::replica::{CacheEvent, OwnerState};
 use crate::cache::version::Epoch;
 use crate::transport::Lane;
 use crate::types::Peer;
+use crate::types::sort::sort;
 
 use super::message::CacheMessage;
 
@@ -159,7 +160,7 @@ impl Readiness {
         self.served += other.served;
         self.complete += other.complete;
         self.missing.extend(other.missing);
-        self.missing.sort_unstable();
+        sort(&mut self.missing);
         self.missing.truncate(Self::NAMED);
         let named = [
             (&mut self.unknown, other.unknown),
@@ -168,7 +169,7 @@ impl Readiness {
         ];
         for (peers, others) in named {
             peers.extend(others);
-            peers.sort_unstable();
+            sort(peers);
             peers.dedup();
         }
         self.nodes = self.nodes.max(other.nodes);

@@ -19,14 +19,13 @@
 //! * A peer without the capability `ClusterAges` is never held back. It joins the two clusters by itself, so the others
 //!   do not wait either.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::peers::{Hello, Peers};
 use crate::cache::replica::{EpochRank, Overtaking};
-use crate::types::{Incarnation, NodeId, Peer};
+use crate::types::{Incarnation, NodeId, Peer, VecMap, VecSet};
 use crate::wire::capabilities::Capability;
 
 /// How long two clusters stay apart if the older cannot stride with all partitions. It allows for a crash meanwhile.
@@ -97,7 +96,7 @@ pub(super) struct Foundings {
     deadline: Option<Duration>,
     had_majority: bool,
     has_met_rival: bool,
-    exchanges: BTreeMap<Peer, Exchange>,
+    exchanges: VecMap<Peer, Exchange>,
     /// The greetings that are no longer held back.
     released: Vec<(Peer, Hello)>,
 }
@@ -127,7 +126,7 @@ impl Foundings {
     }
 
     /// Returns the peers that belong to another cluster.
-    pub(super) fn rivals(&self, peers: &Peers) -> BTreeSet<Peer> {
+    pub(super) fn rivals(&self, peers: &Peers) -> VecSet<Peer> {
         let rivals = self
             .reports()
             .filter(|(peer, theirs)| self.own.is_rival_of(&theirs.cluster) && !peers.is_up(peer));
@@ -182,9 +181,9 @@ impl Foundings {
     }
 
     /// Founds a cluster of the `participants`, which have agreed and are the majority, unless this node has one.
-    pub(super) fn handle_agreement(&mut self, participants: &BTreeSet<Peer>) {
+    pub(super) fn handle_agreement(&mut self, participants: &VecSet<Peer>) {
         if self.own.founder.is_none() {
-            let by_age: BTreeSet<_> =
+            let by_age: VecSet<_> =
                 participants.iter().map(|peer| (peer.incarnation, peer.node.clone())).collect();
             self.own.founder = by_age.into_iter().nth(1);
         }

@@ -7,7 +7,6 @@
 //!
 //! `replica::split` explains why a primary holds its operations when a peer connects.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::any_replica::Replica;
@@ -31,7 +30,7 @@ use crate::majority::{
 };
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 use crate::wire::capabilities::Capability;
 
 /// If a participant goes missing within this time after the hold for a returning peer has ended, the hold starts again:
@@ -186,12 +185,12 @@ impl Membership {
     }
 
     /// Returns the peers that may still be running, but without which the loss policy lets a partition continue.
-    fn given_up(&self, now: Duration, settings: &Settings) -> BTreeSet<Peer> {
+    fn given_up(&self, now: Duration, settings: &Settings) -> VecSet<Peer> {
         let policy = settings.config.loss_policy;
         if settings.config.require_majority && policy == LossPolicy::Auto {
-            return BTreeSet::new();
+            return VecSet::new();
         }
-        let mut given_up: BTreeSet<Peer> = self.stable.with_fate(Fate::GivenUp).cloned().collect();
+        let mut given_up: VecSet<Peer> = self.stable.with_fate(Fate::GivenUp).cloned().collect();
         given_up.extend(self.waivers.waived().cloned());
         if policy == LossPolicy::AnySide {
             given_up.extend(self.overdue(now, settings));
@@ -460,7 +459,7 @@ impl Membership {
     /// `is_confirmed` is true if all participants have reported the same ones.
     fn observe_participants(
         &mut self,
-        live: &BTreeSet<Peer>,
+        live: &VecSet<Peer>,
         is_confirmed: bool,
         ctx: &mut MembershipContext<'_>,
     ) {
@@ -492,7 +491,7 @@ impl Membership {
     /// `live` ones.
     fn compute_participants(
         &self,
-        live: BTreeSet<Peer>,
+        live: VecSet<Peer>,
         confirmed: bool,
         settings: &Settings,
         now: Duration,
@@ -539,7 +538,7 @@ impl Membership {
 
     /// Returns the peers that have recently connected. If a participant has gone missing, renews the holds for the
     /// returned ones, because the missing node may have been a primary that had yet to merge their writes.
-    fn compute_returning(&self, config: &CacheConfig, now: Duration) -> BTreeMap<Peer, Arrival> {
+    fn compute_returning(&self, config: &CacheConfig, now: Duration) -> VecMap<Peer, Arrival> {
         let departed = &self.participants.departed;
         let mut returning = departed.returning.clone();
         returning.retain(|peer, _| self.peers.may_take_part(peer));
@@ -587,7 +586,7 @@ impl Membership {
             return;
         }
         let owners = ctx.replicas.configs().flat_map(Config::all_owners);
-        let mut named: BTreeSet<Peer> = ctx.replicas.consensus_voters().into_iter().collect();
+        let mut named: VecSet<Peer> = ctx.replicas.consensus_voters().into_iter().collect();
         named.extend(owners.filter(|owner| !self.peers.takes_part(owner)).cloned());
         // A node that joins during a split must remember its purges too, because it may be the one that merges.
         if !ctx.settings.config.require_majority {

@@ -1,12 +1,10 @@
 //! The wanted owners of a shard's partitions. They depend only on the participants and their zones, so all nodes
 //! derive the same ones without a message.
 
-use std::collections::BTreeMap;
-
 use super::settings::Settings;
 use crate::cache::replica::{Participants, Zones};
 use crate::ring::{distances, key_hash};
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap};
 
 /// Each `Vec` has one item for each partition of the shard.
 #[derive(Debug)]
@@ -14,7 +12,7 @@ pub(super) struct Placement {
     replicas: usize,
     key_hashes: Vec<u64>,
     /// The nodes on the ring, with their [`distances`]. These are kept, so that a change hashes only the new nodes.
-    nodes: BTreeMap<Peer, Vec<u64>>,
+    nodes: VecMap<Peer, Vec<u64>>,
     zones: Zones,
     wanted: Vec<Vec<Peer>>,
 }
@@ -27,7 +25,7 @@ impl Placement {
             replicas: settings.config.replicas,
             wanted: vec![Vec::new(); key_hashes.len()],
             key_hashes,
-            nodes: BTreeMap::new(),
+            nodes: VecMap::new(),
             zones: Zones::default(),
         }
     }
@@ -39,7 +37,7 @@ impl Placement {
 
     pub(super) fn handle_participants(&mut self, participants: &Participants) {
         // Of two incarnations of one node, the later one stays.
-        let on_ring: BTreeMap<&NodeId, &Peer> =
+        let on_ring: VecMap<&NodeId, &Peer> =
             participants.on_ring().into_iter().map(|peer| (&peer.node, peer)).collect();
         if self.nodes.keys().eq(on_ring.values().copied()) && self.zones == participants.zones {
             return;

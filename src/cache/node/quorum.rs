@@ -8,12 +8,10 @@
 //! the others have. A key that is absent from it was deleted or never existed, and responses need not be
 //! merged.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::cache::error::CacheError;
 use crate::cache::operation::Reply;
 use crate::cache::version::{Epoch, Version};
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 
 /// One owner's response. The fields are those of [`CacheMessage::Copy`](super::CacheMessage::Copy).
 #[derive(Clone, Debug)]
@@ -69,8 +67,8 @@ pub(super) enum Verdict {
 /// The requests and responses of one quorum read. See the [module documentation](self).
 #[derive(Debug, Default)]
 pub(super) struct Quorum {
-    asked: BTreeSet<Peer>,
-    responses: BTreeMap<Peer, ReadResponse>,
+    asked: VecSet<Peer>,
+    responses: VecMap<Peer, ReadResponse>,
     /// The newest known epoch and its owners.
     config: Option<(Epoch, Vec<Peer>)>,
     /// Accepts a single response as a quorum. Set only by mutation tests.

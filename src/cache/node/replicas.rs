@@ -2,7 +2,7 @@
 //!
 //! The shard refers to a replica by its *index*, the position of its partition among the shard's partitions.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::any_replica::{InputContext, Replica};
@@ -13,7 +13,7 @@ use super::settings::Settings;
 use super::strong::Strong;
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Config, Context, Participants};
-use crate::types::Peer;
+use crate::types::{Peer, VecSet};
 
 /// One replica for each partition of the shard. See the [module documentation](self).
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub(super) struct Replicas {
     placement: Placement,
     /// The replicas' timers, as deadline and index. A timer is only ever moved to an earlier time, so it may
     /// expire before its replica has anything to do.
-    alarms: BTreeSet<(Duration, usize)>,
+    alarms: VecSet<(Duration, usize)>,
     /// By index, the deadline under which the replica is listed in `alarms`.
     alarm_of: Vec<Option<Duration>>,
     /// The indices of the replicas that may have effects to poll. May contain duplicates.
@@ -45,7 +45,7 @@ impl Replicas {
             shard: settings.shard,
             replicas,
             placement: Placement::new(settings),
-            alarms: BTreeSet::new(),
+            alarms: VecSet::new(),
             alarm_of: vec![None; count],
             touched: VecDeque::new(),
             #[cfg(feature = "consensus")]
@@ -242,7 +242,8 @@ impl Replicas {
     /// Passes the timeout to each replica whose timer has expired.
     pub(super) fn handle_timeout(&mut self, base: Context<'_>) {
         let now = base.now;
-        let due: Vec<(Duration, usize)> = self.alarms.range(..=(now, usize::MAX)).copied().collect();
+        let due: Vec<(Duration, usize)> =
+            self.alarms.iter().copied().take_while(|(at, _)| *at <= now).collect();
         for (at, index) in due {
             self.alarms.remove(&(at, index));
             if let Some(alarm) = self.alarm_of.get_mut(index) {

@@ -5,7 +5,6 @@
 //! node that knows only an older epoch than the origin does rejects writes and primary reads. Writes are deduplicated by
 //! origin and request ID (see [`reply_cache`](super::reply_cache)).
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::clocks::micros;
@@ -22,7 +21,7 @@ use crate::cache::operation::{Command, ReadCommand, Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Coverage, Mutation};
 use crate::cache::version::{Epoch, Version};
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 /// The cap on the timeout that a peer can request. It equals the largest valid `operation_timeout`.
 const MAX_TIMEOUT: Duration = Duration::from_secs(600);
@@ -53,7 +52,7 @@ pub(super) struct Server {
     /// The writes that a local replica is executing, by the local ID that the replica knows.
     forwarded_writes: IdMap<ForwardedWrite>,
     /// The deduplication state for forwarded writes, per origin.
-    reply_caches: BTreeMap<Peer, ReplyCache>,
+    reply_caches: VecMap<Peer, ReplyCache>,
     deferred: Deferred,
 }
 

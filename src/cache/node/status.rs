@@ -1,6 +1,5 @@
 //! Read-only reports of a shard: partition status, readiness, drain progress, membership, memory and invariant checks.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::cache::config::WriteMode;
@@ -9,7 +8,7 @@ use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Config, OwnerState, Participants, Zones};
 use crate::cache::store::Store;
 use crate::majority::Shortfall;
-use crate::types::Peer;
+use crate::types::{Peer, VecSet};
 use crate::wire::capabilities::Capability;
 
 use super::any_replica::Replica;
@@ -34,9 +33,9 @@ pub(crate) enum Availability {
 /// of [`Participants`].
 #[derive(Clone, Debug)]
 pub(crate) struct ParticipantSummary {
-    pub(crate) live: BTreeSet<Peer>,
-    pub(crate) draining: BTreeSet<Peer>,
-    pub(crate) ended: BTreeSet<Peer>,
+    pub(crate) live: VecSet<Peer>,
+    pub(crate) draining: VecSet<Peer>,
+    pub(crate) ended: VecSet<Peer>,
     pub(crate) complete: bool,
     pub(crate) has_joined: bool,
 }

@@ -6,7 +6,7 @@
 //! only while it holds a lease from every other owner, and a node grants no lease to a primary that it has
 //! proposed to replace.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,7 @@ use crate::cache::replica::Mutation;
 use crate::cache::replica::Rules;
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 use crate::wire::capabilities::Capability;
 
 /// The configs that a node knows, for the founder of a new group.
@@ -140,7 +140,7 @@ pub(super) struct Strong {
     draining_since: Option<Duration>,
     /// The peers that have granted a lease which was requested after `draining_since`, each with its applied index. The
     /// request followed the announcement on the same lane, so they know of the drain.
-    drain_confirmed: BTreeMap<Peer, u64>,
+    drain_confirmed: VecMap<Peer, u64>,
 }
 
 /// The state of the consensus group on which readiness and drains depend.
@@ -238,7 +238,7 @@ impl Strong {
             touched: false,
             health: Health::default(),
             draining_since: None,
-            drain_confirmed: BTreeMap::new(),
+            drain_confirmed: VecMap::new(),
         }))
     }
 
@@ -513,7 +513,7 @@ impl Strong {
         let me = &shard.settings.me;
         let led =
             shard.replicas.iter().filter_map(Replica::config).filter(|config| config.epoch.primary == *me);
-        let mut asked: BTreeSet<Peer> = led.flat_map(|config| &config.owners).cloned().collect();
+        let mut asked: VecSet<Peer> = led.flat_map(|config| &config.owners).cloned().collect();
         for proposal in self.consensus.wishes() {
             asked.extend(proposal.config.owners.iter().cloned());
         }

@@ -3,7 +3,6 @@
 //! A peer has a config if this node has sent it on the current link, or if the peer's [`ConfigDigest`] has equalled this
 //! node's since. A node replaces a config only with a newer one, so both proofs last as long as the link.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -12,7 +11,7 @@ use super::peers::Peers;
 use super::replicas::Replicas;
 use crate::cache::version::Epoch;
 use crate::ring::key_hash;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 use crate::wire::capabilities::Capability;
 
 /// The delay of a digest, in which a change of the owners normally reaches all nodes.
@@ -45,7 +44,7 @@ pub(super) struct ToldConfigs {
     revision: u64,
     digest: ConfigDigest,
     digest_due: Option<Duration>,
-    exchanges: BTreeMap<Peer, Exchange>,
+    exchanges: VecMap<Peer, Exchange>,
 }
 
 impl ToldConfigs {

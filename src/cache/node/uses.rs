@@ -7,7 +7,6 @@
 //!
 //! `store::eviction` describes the marks.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -18,7 +17,7 @@ use super::tagged::Message;
 use crate::cache::partition::PartitionId;
 use crate::cache::store::KeyUse;
 use crate::transport::Lane;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 use crate::wire::capabilities::Capability;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,7 +40,7 @@ impl Uses {
 #[derive(Debug, Default)]
 pub(super) struct UseReports {
     /// By replica index, the owners that have been sent every report since they got their replica.
-    informed: BTreeMap<usize, Vec<Peer>>,
+    informed: VecMap<usize, Vec<Peer>>,
     /// When the next reports are due; `None` while the shard tracks no uses or has no peer.
     wake: Option<Duration>,
 }

@@ -4,20 +4,18 @@
 //! loss policy only decides whether to keep serving, and counts by name: three of five nodes continue even if one of
 //! them has restarted. A node that is *waived* in this way remains a voter, and its side can still win the merge.
 
-use std::collections::BTreeSet;
-
 use crate::majority::{Fate, StableView};
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecSet};
 
 /// The absent peers that the loss policy no longer waits for, although they keep their votes.
 #[derive(Debug, Default)]
 pub(super) struct Waivers {
-    waived: BTreeSet<Peer>,
+    waived: VecSet<Peer>,
     /// The absent peers that no longer count: the waived ones, and those without which all partitions have continued.
-    uncounted: BTreeSet<Peer>,
+    uncounted: VecSet<Peer>,
     /// The names among which a majority is counted: the participants at the last time when all absent peers were
     /// `uncounted`. `None` stands for the voters.
-    counted: Option<BTreeSet<NodeId>>,
+    counted: Option<VecSet<NodeId>>,
 }
 
 impl Waivers {
@@ -27,8 +25,8 @@ impl Waivers {
 
     /// Forgets the peers that are no longer absent, and makes the `live` participants the counted ones if no absent
     /// peer counts any more. `stable` must have observed them already.
-    pub(super) fn handle_members(&mut self, stable: &StableView, live: &BTreeSet<Peer>) {
-        let absent: BTreeSet<&Peer> = stable.absent().map(|(peer, _)| peer).collect();
+    pub(super) fn handle_members(&mut self, stable: &StableView, live: &VecSet<Peer>) {
+        let absent: VecSet<&Peer> = stable.absent().map(|(peer, _)| peer).collect();
         self.waived.retain(|peer| absent.contains(peer));
         self.uncounted.retain(|peer| absent.contains(peer));
         if self.uncounted.len() == absent.len() {
@@ -46,7 +44,7 @@ impl Waivers {
         let mut counted = self.counted.clone().unwrap_or_else(|| stable.voter_names());
         // A node whose restart was trusted has left the voters, and its successor may not be one yet.
         counted.extend(stable.with_fate(Fate::Ended).map(|peer| peer.node.clone()));
-        let absent: BTreeSet<&NodeId> = stable.absent().map(|(peer, _)| &peer.node).collect();
+        let absent: VecSet<&NodeId> = stable.absent().map(|(peer, _)| &peer.node).collect();
         let here = counted.iter().filter(|name| stable.in_view(name).is_some()).count();
         let away =
             counted.iter().filter(|name| stable.in_view(name).is_none() && absent.contains(name)).count();

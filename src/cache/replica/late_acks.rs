@@ -7,24 +7,22 @@
 //! primary learns that. The new config's base includes the write, so no other node can tell this from acknowledgements
 //! that arrived just before the change.
 
-use std::collections::BTreeMap;
-
 use super::message::Config;
 use super::stream::Stream;
 use crate::cache::version::Epoch;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 #[derive(Debug)]
 pub(super) struct LateAcks {
     epoch: Epoch,
     /// The last sequence number that each backup has acknowledged in that epoch.
-    acked: BTreeMap<Peer, u64>,
+    acked: VecMap<Peer, u64>,
 }
 
 impl LateAcks {
     /// Begins to count for an effective config that is about to end. Returns `None` unless all its backups follow it.
-    pub(super) fn of(config: &Config, streams: &BTreeMap<Peer, Stream>) -> Option<Self> {
-        let mut acked = BTreeMap::new();
+    pub(super) fn of(config: &Config, streams: &VecMap<Peer, Stream>) -> Option<Self> {
+        let mut acked = VecMap::new();
         for backup in config.owners.iter().filter(|owner| **owner != config.epoch.primary) {
             let stream = streams.get(backup).filter(|stream| stream.counts())?;
             acked.insert(backup.clone(), stream.acked_seq());

@@ -91,7 +91,6 @@
 //! hand-over, purging tombstones), `orderly` (changes without a fault), `split` and `rank` (which side survives) and
 //! `merge`.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::config::{CacheConfig, WriteMode};
@@ -103,7 +102,7 @@ use super::store::Store;
 use super::version::{Epoch, Version};
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
-use crate::types::Peer;
+use crate::types::{Peer, VecSet};
 
 mod budget;
 mod candidacy;
@@ -584,8 +583,7 @@ impl Replica {
     /// Drops the per-peer state of every peer that is unreachable.
     fn forget_unreachable(&mut self, ctx: Context<'_>) {
         let is_unreachable = |peer: &&Peer| !ctx.members.can_reach(peer) && *peer != ctx.me;
-        let mut unreachable: BTreeSet<Peer> =
-            self.candidacy.peers().filter(is_unreachable).cloned().collect();
+        let mut unreachable: VecSet<Peer> = self.candidacy.peers().filter(is_unreachable).cloned().collect();
         if let Role::Leading(leading) = &self.role {
             unreachable.extend(leading.peers().filter(is_unreachable).cloned());
         }

@@ -2,23 +2,22 @@
 //!
 //! The shard computes these values, and lends them to each input of a replica.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::rank::EpochRank;
 use super::zones::Zones;
 use crate::majority::{Shortfall, Voters};
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 
 /// One node's view of the nodes that have the cache open.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Participants {
     /// The participants in the committed view, including this node and draining nodes.
-    pub(crate) live: BTreeSet<Peer>,
+    pub(crate) live: VecSet<Peer>,
     /// The peers whose link is up.
-    pub(crate) up: BTreeSet<Peer>,
+    pub(crate) up: VecSet<Peer>,
     /// The participants that are handing their partitions over in order to leave.
-    pub(crate) draining: BTreeSet<Peer>,
+    pub(crate) draining: VecSet<Peer>,
     /// The participants' zones. Empty while a participant's release would place replicas without them.
     pub(crate) zones: Zones,
     /// True if all participants are known: the view is stable, and every node in it has announced whether it
@@ -85,17 +84,17 @@ impl Participants {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Departed {
     /// Former participants that are known to have restarted or closed the cache.
-    pub(crate) ended: BTreeSet<Peer>,
+    pub(crate) ended: VecSet<Peer>,
     /// Former participants that stayed away for the grace period, if this side may continue without them.
-    pub(crate) given_up: BTreeSet<Peer>,
+    pub(crate) given_up: VecSet<Peer>,
     /// Former participants that have not ended, and so may be across a network split.
-    pub(crate) missing: BTreeSet<Peer>,
+    pub(crate) missing: VecSet<Peer>,
     /// True unless all missing participants have been given up.
     pub(crate) has_absent: bool,
     /// How often a participant has gone missing. A primary compares it with an earlier value to notice a new absence.
     pub(crate) absence_count: u64,
     /// The peers that have just connected.
-    pub(crate) returning: BTreeMap<Peer, Arrival>,
+    pub(crate) returning: VecMap<Peer, Arrival>,
 }
 
 /// The connection of a peer that may have writes of another side of a split.

@@ -15,7 +15,7 @@
 //!   not yet effective. Waiting writes fail with an unknown outcome: this replica has applied them, and the
 //!   next epoch may or may not contain them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use smallvec::SmallVec;
@@ -37,7 +37,7 @@ use crate::cache::operation::{Reply, WriteCommand};
 use crate::cache::store::{Step, Store, Write};
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 /// The state of a primary.
 #[derive(Debug)]
@@ -51,14 +51,14 @@ pub(super) struct Leading {
     pub(super) serving: bool,
     /// True if the owners are exactly the wanted ones, and all are active.
     pub(super) in_place: bool,
-    pub(super) streams: BTreeMap<Peer, Stream>,
+    pub(super) streams: VecMap<Peer, Stream>,
     /// The members that were sent this config, each with the `in_place` flag that was sent.
-    pub(super) announced: BTreeMap<Peer, bool>,
+    pub(super) announced: VecMap<Peer, bool>,
     pub(super) waiters: Waiters,
     /// Set from a change of epoch with waiting writes until the new config is effective.
     late_acks: Option<Box<LateAcks>>,
     pub(super) hand_over: HandOver,
-    pub(super) merges: BTreeMap<Peer, IncomingMerge>,
+    pub(super) merges: VecMap<Peer, IncomingMerge>,
     /// The version and content hash of each write reported as a conflict. Other replicas from the same side
     /// of the split offer the same writes again.
     pub(super) reported: BTreeSet<(Version, u64)>,
@@ -80,12 +80,12 @@ impl Leading {
             effective: false,
             serving: false,
             in_place: false,
-            streams: BTreeMap::new(),
-            announced: BTreeMap::new(),
+            streams: VecMap::new(),
+            announced: VecMap::new(),
             waiters: Waiters::default(),
             late_acks: None,
             hand_over: HandOver::default(),
-            merges: BTreeMap::new(),
+            merges: VecMap::new(),
             reported: BTreeSet::new(),
             accept_loss: false,
             renew: false,

@@ -57,9 +57,11 @@ const _: () = assert!(ESTABLISHED_THRESHOLD + 3 * CLUSTER_LEAD < ESTABLISHED_WIT
 const _: () = assert!(ESTABLISHED_WITHOUT_FOUNDER + 3 * CLUSTER_LEAD < ESTABLISHED_AFTER_LONE_WRITES);
 const _: () = assert!(ESTABLISHED_AFTER_LONE_WRITES + 3 * CLUSTER_LEAD < ESTABLISHED);
 // No large step changes the remainder, which counts the epochs since the last stride.
-const _: () = assert!(LONG_STRIDE % STRIDE == 0 && CLUSTER_LEAD % STRIDE == 0 && ESTABLISHED % STRIDE == 0);
-const _: () =
-    assert!(ESTABLISHED_AFTER_LONE_WRITES % STRIDE == 0 && ESTABLISHED_WITHOUT_FOUNDER % STRIDE == 0);
+const _: () = assert!(LONG_STRIDE.is_multiple_of(STRIDE));
+const _: () = assert!(CLUSTER_LEAD.is_multiple_of(STRIDE));
+const _: () = assert!(ESTABLISHED.is_multiple_of(STRIDE));
+const _: () = assert!(ESTABLISHED_AFTER_LONE_WRITES.is_multiple_of(STRIDE));
+const _: () = assert!(ESTABLISHED_WITHOUT_FOUNDER.is_multiple_of(STRIDE));
 // Peers accept every counter that a beginning or a meeting can produce.
 const _: () = assert!(INCARNATION_LIMIT + UPTIME_LIMIT + STRIDE + ESTABLISHED < MAX_NUMBER);
 const _: () = assert!(MAX_REPORTED + 3 * CLUSTER_LEAD < MAX_NUMBER);

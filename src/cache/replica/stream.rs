@@ -29,6 +29,7 @@ use crate::cache::store::SnapshotHeader;
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
+use crate::types::sort::sort;
 
 /// The send window, in bytes of unacknowledged writes. A smaller `max_log_bytes` lowers it.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -226,7 +227,7 @@ impl Replica {
         let peers = followers().chain(leading.witnesses(ctx));
         let mut peers: SmallVec<[&Peer; 8]> =
             peers.filter(|peer| *peer != ctx.me && ctx.members.can_reach(peer)).collect();
-        peers.sort_unstable();
+        sort(&mut peers);
         peers.dedup();
         let announced = &mut leading.announced;
         leading.streams.retain(|peer, _| {

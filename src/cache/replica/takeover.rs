@@ -40,7 +40,6 @@
 //!   an owner accepts it only if it has promised nothing later. A live primary can therefore move from epoch
 //!   to epoch without an inquiry, but can never overtake a takeover that it does not know of.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::candidacy::Nomination;
@@ -52,7 +51,7 @@ use super::split::{may_succeed, ownerless_rank};
 use super::{CacheEvent, Context, KnownConfig, Mutation, Replica, Role};
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 
 /// How long a candidate waits for its nominee before it inquires again.
 const NOMINEE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -65,9 +64,9 @@ pub(super) struct Inquiry {
     attempt: Epoch,
     /// The candidate's promise before this attempt.
     promised_before: Option<Epoch>,
-    asked: BTreeSet<Peer>,
+    asked: VecSet<Peer>,
     /// The reports of the members that have promised, including the candidate.
-    answers: BTreeMap<Peer, Report>,
+    answers: VecMap<Peer, Report>,
 }
 
 impl Inquiry {
@@ -295,8 +294,8 @@ impl Replica {
         let attempt = Epoch::new(counter, ctx.me.clone());
         self.highest_counter = counter;
         let promised_before = self.promised.replace(attempt.clone());
-        let answers = BTreeMap::from([(ctx.me.clone(), self.report())]);
-        self.inquiry = Some(Box::new(Inquiry { attempt, promised_before, asked: BTreeSet::new(), answers }));
+        let answers = VecMap::from([(ctx.me.clone(), self.report())]);
+        self.inquiry = Some(Box::new(Inquiry { attempt, promised_before, asked: VecSet::new(), answers }));
     }
 
     /// Describes this node's replica and newest config, for a candidate.
@@ -550,7 +549,7 @@ impl Replica {
                 if self.candidacy.is_loss_accepted(ctx.now)
                     || (ctx.members.may_continue(required()) && !outranks) =>
             {
-                let missing: BTreeSet<&Peer> = required().filter(|peer| !inquiry.has_replica(peer)).collect();
+                let missing: VecSet<&Peer> = required().filter(|peer| !inquiry.has_replica(peer)).collect();
                 let best = inquiry.best_replica(config, ctx.me, |_, _| true).map(|(peer, _)| peer);
                 (best, Some(missing.into_iter().cloned().collect::<Vec<_>>()))
             }

@@ -1,13 +1,12 @@
 //! The zones of a cache's nodes, and the rule that spreads replicas and voters over them.
 
-use std::collections::BTreeMap;
-
 use crate::config::Zone;
-use crate::types::Peer;
+use crate::types::sort::sort;
+use crate::types::{Peer, VecMap};
 
 /// The zone of each node that has a label. Any other node is a zone of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Zones(BTreeMap<Peer, Zone>);
+pub(crate) struct Zones(VecMap<Peer, Zone>);
 
 impl FromIterator<(Peer, Zone)> for Zones {
     fn from_iter<I: IntoIterator<Item = (Peer, Zone)>>(labels: I) -> Self {
@@ -46,7 +45,7 @@ impl Zones {
     /// Returns a node of the smallest zone, and the least that such a node holds on average, in percent of the mean of
     /// all `nodes`. It follows from the zones' sizes alone, so the ring's own variance does not count.
     pub(crate) fn heaviest<'a>(&self, nodes: &[&'a Peer], replicas: usize) -> Option<(&'a Peer, usize)> {
-        let mut by_zone: BTreeMap<&Zone, (usize, &Peer)> = BTreeMap::new();
+        let mut by_zone: VecMap<&Zone, (usize, &Peer)> = VecMap::new();
         let mut sizes = Vec::new();
         for &peer in nodes {
             match self.0.get(peer) {
@@ -55,7 +54,7 @@ impl Zones {
             }
         }
         sizes.extend(by_zone.into_values());
-        sizes.sort_unstable();
+        sort(&mut sizes);
         let ((_, heaviest), larger) = sizes.split_first()?;
         let replicas = replicas.clamp(1, nodes.len());
         // A large zone takes only one replica of a partition, and the smaller zones share the others.

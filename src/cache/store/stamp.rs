@@ -1,10 +1,10 @@
 //! Versions in 16 bytes instead of 40: all entries of an epoch share one copy of it.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::cache::version::{Epoch, Version};
+use crate::types::VecSet;
 
 /// A packed [`Version`]. It compares with versions directly.
 #[derive(Clone, Debug)]
@@ -37,13 +37,13 @@ impl PartialOrd<Version> for Stamp {
 
 /// Interns the epochs of a store's stamps.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Epochs(BTreeSet<Arc<Epoch>>);
+pub(super) struct Epochs(VecSet<Arc<Epoch>>);
 
 impl Epochs {
     /// Packs `version` into a `Stamp` that shares the interned copy of its epoch.
     pub(super) fn stamp(&mut self, version: &Version) -> Stamp {
         // Nearly all writes belong to the latest epoch, which needs no search.
-        let latest = self.0.last().filter(|latest| ***latest == version.epoch);
+        let latest = self.0.iter().next_back().filter(|latest| ***latest == version.epoch);
         let epoch = match latest.or_else(|| self.0.get(&version.epoch)) {
             Some(known) => known.clone(),
             None => self.intern(&version.epoch),

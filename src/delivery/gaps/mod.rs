@@ -44,13 +44,13 @@ mod record;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::GapCause;
 use crate::node::relay::DeliveredSet;
 use crate::node::{Mutation, Rules, Settings, Time};
-use crate::types::{Group, Peer};
+use crate::types::{Group, Peer, VecMap};
 
 pub(crate) use record::Report;
 use record::{Record, Unlisted};
@@ -208,8 +208,8 @@ pub(crate) struct Gaps {
     rules: Rules,
     limits: Limits,
     presume_dead_after: Time,
-    connected: BTreeMap<Peer, Connected>,
-    absent: BTreeMap<Peer, Absent>,
+    connected: VecMap<Peer, Connected>,
+    absent: VecMap<Peer, Absent>,
     /// The absent peers that must not be presumed dead. While this node is outside the majority, these are the peers
     /// that may form the majority. Otherwise they are the peers that other nodes still reach.
     absent_but_running: Vec<Peer>,
@@ -572,7 +572,8 @@ impl Gaps {
     /// Forgets the peer that has been absent longest, and gives the members its last gap if that is still due.
     fn forget_oldest(&mut self, now: Now) {
         let oldest = self.absent.iter().min_by_key(|(_, absent)| absent.since).map(|(peer, _)| peer.clone());
-        if let Some((peer, absent)) = oldest.and_then(|peer| self.absent.remove_entry(&peer))
+        if let Some(peer) = oldest
+            && let Some(absent) = self.absent.remove(&peer)
             && absent.stage < Stage::PresumedDead
         {
             self.tell_lost(&peer, now);

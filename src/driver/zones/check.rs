@@ -7,18 +7,17 @@
 //! A fault is reported once. It is reported again if it spreads to another label, or if it returns after a steady
 //! cluster was without it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::config::Zone;
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap, VecSet};
 
 const STEADY_AFTER: Duration = Duration::from_secs(60);
 
 /// The label of each node.
-pub(super) type Labels = BTreeMap<Peer, Option<Zone>>;
+pub(super) type Labels = VecMap<Peer, Option<Zone>>;
 /// The nodes that have each label.
-pub(super) type NodesByLabel = BTreeMap<Option<Zone>, Vec<NodeId>>;
+pub(super) type NodesByLabel = VecMap<Option<Zone>, Vec<NodeId>>;
 
 /// A way in which the labels fail to protect the cluster from the loss of a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,7 +43,7 @@ impl Fault {
     fn find(self, all: &NodesByLabel) -> NodesByLabel {
         let zones = all.keys().flatten().count();
         let total: usize = all.values().map(Vec::len).sum();
-        let mut spellings: BTreeMap<String, usize> = BTreeMap::new();
+        let mut spellings: VecMap<String, usize> = VecMap::new();
         if self == Self::Lookalike {
             for zone in all.keys().flatten() {
                 *spellings.entry(zone.folded()).or_default() += 1;
@@ -78,7 +77,7 @@ pub(super) struct ZoneCheck {
     /// True once the current labels have been checked in a steady cluster.
     is_complete: bool,
     /// The labels in the last report of each fault.
-    reported: BTreeMap<Fault, BTreeSet<Option<Zone>>>,
+    reported: VecMap<Fault, VecSet<Option<Zone>>>,
 }
 
 impl ZoneCheck {

@@ -1,11 +1,10 @@
 //! The fuzz target for the queries with which nodes check their feeds.
 
-use std::collections::BTreeMap;
-
 use crate::cache::operation::log::{changed_logs, head_identity};
 use crate::cache::store::Store;
 use crate::cache::{CacheConfig, PartitionId};
 use crate::history::rounds::{Changes, Checkpoints, Comparison, Query, Served};
+use crate::types::VecMap;
 
 /// Fuzzes the decoders of a history's queries and replies.
 ///
@@ -15,7 +14,7 @@ pub fn history_query(input: &[u8]) -> bool {
     if let Ok(served) = postcard::from_bytes::<Vec<Served>>(input) {
         assert_eq!(Comparison::query(&served, &Checkpoints::new()).is_none(), served.is_empty());
     }
-    if let Ok(changes) = postcard::from_bytes::<BTreeMap<PartitionId, Changes>>(input) {
+    if let Ok(changes) = postcard::from_bytes::<VecMap<PartitionId, Changes>>(input) {
         for changes in changes.into_values() {
             assert!(Comparison::new(0, None, Some(changes)).includes(b"g", false));
         }

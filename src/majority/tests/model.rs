@@ -10,7 +10,7 @@ use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 use crate::majority::{Ballot, Departures, Fate, Observation, StableView, Term, Voting};
-use crate::types::{Incarnation, NodeId, Peer};
+use crate::types::{Incarnation, NodeId, Peer, VecSet};
 
 pub(super) const GRACE: Duration = Duration::from_secs(25);
 
@@ -18,7 +18,7 @@ pub(super) const GRACE: Duration = Duration::from_secs(25);
 enum Message {
     Departures(Departures, Option<Ballot>),
     /// The sender's members, and those that drain. The members agree once each has these from all others.
-    Confirm(BTreeSet<Peer>, BTreeSet<Peer>),
+    Confirm(VecSet<Peer>, VecSet<Peer>),
     Drain,
     Goodbye,
 }
@@ -33,9 +33,9 @@ struct Node {
     /// The nodes whose link is up at this end.
     linked: BTreeSet<usize>,
     view: BTreeSet<usize>,
-    draining: BTreeSet<Peer>,
-    sent: Option<(BTreeSet<Peer>, BTreeSet<Peer>)>,
-    confirmed: BTreeMap<usize, (BTreeSet<Peer>, BTreeSet<Peer>)>,
+    draining: VecSet<Peer>,
+    sent: Option<(VecSet<Peer>, VecSet<Peer>)>,
+    confirmed: BTreeMap<usize, (VecSet<Peer>, VecSet<Peer>)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -140,7 +140,7 @@ impl Model {
             has_met: false,
             linked: BTreeSet::new(),
             view: BTreeSet::new(),
-            draining: BTreeSet::new(),
+            draining: VecSet::new(),
             sent: None,
             confirmed: BTreeMap::new(),
         });
@@ -322,11 +322,11 @@ impl Model {
     fn observe(&mut self, at: usize) {
         self.nodes[at].has_met |= self.nodes[at].stable.voters.term() > Term::ALONE;
         let node = &self.nodes[at];
-        let view: BTreeSet<Peer> =
+        let view: VecSet<Peer> =
             node.view.iter().chain([&at]).map(|place| self.nodes[*place].peer.clone()).collect();
-        let ended: BTreeSet<Peer> = node.stable.with_fate(Fate::Ended).cloned().collect();
-        let members: BTreeSet<Peer> = view.difference(&ended).cloned().collect();
-        let draining: BTreeSet<Peer> = members.intersection(&node.draining).cloned().collect();
+        let ended: VecSet<Peer> = node.stable.with_fate(Fate::Ended).cloned().collect();
+        let members: VecSet<Peer> = view.difference(&ended).cloned().collect();
+        let draining: VecSet<Peer> = members.intersection(&node.draining).cloned().collect();
         let own = (members.clone(), draining.clone());
         let mut others = node.view.iter().filter(|place| members.contains(&self.nodes[**place].peer));
         let is_confirmed = others.all(|place| node.confirmed.get(place) == Some(&own));

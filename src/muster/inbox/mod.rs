@@ -24,6 +24,7 @@ use crate::driver::registry::{RegisteredInbox, Registry};
 use crate::error::JoinError;
 use crate::runtime::coop;
 use crate::runtime::sync::Mutex;
+use crate::types::sort::sort;
 use crate::types::{Group, MemberId};
 
 /// The maximum number of joins that one call runs concurrently.
@@ -254,7 +255,7 @@ impl InboxHandle {
         let current = groups.joined.iter().filter(|joined| !self.was_removed(joined));
         let mut names: Vec<Group> = current.map(|joined| joined.0.group().clone()).collect();
         drop(groups);
-        names.sort_unstable();
+        sort(&mut names);
         names
     }
 

@@ -3,11 +3,9 @@
 //! [`Relay::check_completion`] derives the receipts and the budget charges from a batch's state, so every change
 //! to an open batch must be followed by a call to it.
 
-use std::collections::BTreeSet;
-
 use crate::node::message::{Interim, Routed, RoutedOutcome};
 use crate::node::rules::Mutation;
-use crate::types::Peer;
+use crate::types::{Peer, VecSet};
 
 use super::origin::FrameKind;
 use super::streams::Path;
@@ -50,7 +48,7 @@ impl Relay {
                 // Our own receivers, including the router, are counted when they acknowledge.
                 let others = covered.iter().filter(|peer| open.receivers.get(peer).is_none()).count();
                 open.mark_flooded(others);
-                let covered: BTreeSet<Peer> = covered.into_iter().collect();
+                let covered: VecSet<Peer> = covered.into_iter().collect();
                 self.flood_targets(seq).into_iter().filter(|peer| !covered.contains(peer)).collect()
             }
         };

@@ -4,15 +4,13 @@
 //! completed when the broadcasts began. And if a holder's link fails before the lock is taken, the router leaves that
 //! holder to the origin, like any other that it cannot reach.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use super::body::Copies;
 use super::{Places, World};
 use crate::node::message::Cast;
 use crate::node::published::Flood;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 use crate::view::ViewHash;
 
 /// The recipients of a batch that this node routes.
@@ -78,7 +76,7 @@ impl Decision {
             return Ok(Self { holders, ..Self::flood(targets) });
         };
         let common = Places::range(0..differing.place as usize);
-        let mut shares: BTreeMap<Peer, Places> = first.into_iter().map(|peer| (peer, common)).collect();
+        let mut shares: VecMap<Peer, Places> = first.into_iter().map(|peer| (peer, common)).collect();
         let mut counts = Vec::with_capacity(metadata.turns.len());
         counts.resize(alike, nodes);
         for (places, group) in metadata.segments().skip(alike + 1) {

@@ -23,11 +23,9 @@
 //! groups are hot at a time. While the link to a holder is suspect, the group goes through the router again, as
 //! at-most-once broadcasts always do.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::node::message::PeersMark;
 use crate::node::rules::Mutation;
-use crate::types::{Group, Peer};
+use crate::types::{Group, Peer, VecMap, VecSet};
 use crate::view::ViewHash;
 
 use super::links::Links;
@@ -75,7 +73,7 @@ struct Streak {
 /// The groups whose holders this node sends to directly.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct HotGroups {
-    groups: BTreeMap<Group, HotGroup>,
+    groups: VecMap<Group, HotGroup>,
     /// The number of consecutive broadcasts after which a group is hot.
     threshold: usize,
     /// The latest streak since the last timer tick.
@@ -86,7 +84,7 @@ pub(super) struct HotGroups {
 
 impl HotGroups {
     pub(super) fn new(threshold: usize) -> Self {
-        Self { groups: BTreeMap::new(), threshold, streak: None, seq_at_last_tick: 1 }
+        Self { groups: VecMap::new(), threshold, streak: None, seq_at_last_tick: 1 }
     }
 
     /// The number of groups and cached holders.
@@ -194,8 +192,7 @@ impl Relay {
         // All batches in flight get the same correction; only the first one changes the cache.
         let changed = |hot: &&mut HotGroup| hot.since <= seq && hot.mark != mark;
         let Some(hot) = self.hot.groups.get_mut(&group).filter(changed) else { return };
-        let before: BTreeSet<Peer> =
-            std::mem::replace(&mut hot.holders, holders.clone()).into_iter().collect();
+        let before: VecSet<Peer> = std::mem::replace(&mut hot.holders, holders.clone()).into_iter().collect();
         hot.mark = mark;
         hot.batch = None;
         if self.rules.breaks(Mutation::HotOvertakes) {

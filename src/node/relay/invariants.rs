@@ -1,10 +1,8 @@
 //! Checks the relay's invariants, and recomputes its cached sums.
 
-use std::collections::BTreeMap;
-
 use super::Relay;
 use super::flow::Load;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 fn expect_load(what: impl FnOnce() -> String, actual: Load, cached: Load) -> Result<(), String> {
     if actual == cached { Ok(()) } else { Err(format!("{} is {actual:?}, but {cached:?} is cached", what())) }
@@ -30,7 +28,7 @@ impl Relay {
         let mut unsettled = 0;
         let mut unfinished = 0;
         let mut lagging = 0;
-        let mut charged: BTreeMap<&Peer, Load> = BTreeMap::new();
+        let mut charged: VecMap<&Peer, Load> = VecMap::new();
         for (seq, open) in self.open.iter() {
             let load = open.load();
             all += load;
@@ -78,7 +76,7 @@ impl Relay {
     /// Checks the batches that this node forwards: each waits only for responsive peers, and the cached sums match
     /// them.
     fn check_router(&self) -> Result<(), String> {
-        let mut forwarded: BTreeMap<&Peer, Load> = BTreeMap::new();
+        let mut forwarded: VecMap<&Peer, Load> = VecMap::new();
         for link in self.links.iter() {
             let origin = &link.peer;
             let mut all = Load::default();

@@ -5,7 +5,6 @@
 //! Invariant: a batch is sealed before its first frame is sent, so all frames from the origin contain the same
 //! broadcasts.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,7 +13,7 @@ use smallvec::{SmallVec, smallvec};
 use crate::node::annotations::{annotate, table_as_headers};
 use crate::node::effect::Ticket;
 use crate::node::message::{Cast, DataMessage, Interim};
-use crate::types::{BroadcastId, Group, Peer};
+use crate::types::{BroadcastId, Group, Peer, VecSet};
 
 use super::body::{Body, Payloads};
 use super::flow::{Load, Lookups};
@@ -561,7 +560,7 @@ impl OpenBatch {
         let silent = self.receivers.iter().filter(|receiver| receiver.pending.contains(place));
         let unreachable =
             self.unreachable().iter().chain(self.absent()).filter(|peer| self.receivers.get(peer).is_none());
-        let peers: BTreeSet<&Peer> = silent.map(|receiver| &receiver.peer).chain(unreachable).collect();
+        let peers: VecSet<&Peer> = silent.map(|receiver| &receiver.peer).chain(unreachable).collect();
         if peers.is_empty() {
             return Skipped::default();
         }

@@ -13,7 +13,6 @@
 mod route;
 mod version;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::ServiceConfig;
@@ -25,7 +24,8 @@ use super::wire::{Contents, Link, Renewal, Status, StatusPayload, Tenancy};
 use crate::majority::{Departures, Fate, Observation, StableView, Voters, Voting};
 use crate::requests::wire::encode;
 use crate::ring::key_hash;
-use crate::types::Peer;
+use crate::types::sort::{sort, sort_by_key};
+use crate::types::{Peer, VecMap, VecSet};
 
 pub(crate) use route::{MemberRoutes, Route};
 use route::{Reachable, RouteFinder, largest_component};
@@ -107,7 +107,7 @@ impl Member {
     }
 
     /// Updates `further_links`. `near` are this node and those that it has a link to.
-    fn find_further_links(&mut self, near: &BTreeSet<Peer>) {
+    fn find_further_links(&mut self, near: &VecSet<Peer>) {
         self.further_links = self.links().iter().filter(|link| !near.contains(&link.peer)).cloned().collect();
     }
 
@@ -142,12 +142,12 @@ pub(super) struct Roster {
     /// This node's links to serving nodes.
     links: Vec<Link>,
     /// The peers of `links`, and this node.
-    near: BTreeSet<Peer>,
+    near: VecSet<Peer>,
     own: OwnState,
     tenancy: Tenancy,
-    members: BTreeMap<Peer, Member>,
+    members: VecMap<Peer, Member>,
     /// The absent nodes that were running when their bridge was lost, and that continue instead of this one.
-    outranked_by: BTreeSet<Peer>,
+    outranked_by: VecSet<Peer>,
     version: StatusVersion,
     /// The number of times that the members and the vote have been derived.
     refreshes: u64,
@@ -159,15 +159,15 @@ impl Roster {
         Self {
             // The table decides when a minority takes over.
             stable: StableView::new(me.clone(), config.minority_grace, false),
-            near: BTreeSet::from([me.clone()]),
+            near: VecSet::from([me.clone()]),
             me,
             rules: config.rules,
             lease: Terms::of(config).lease(),
             links: Vec::new(),
             own: OwnState::default(),
             tenancy: Tenancy::default(),
-            members: BTreeMap::new(),
-            outranked_by: BTreeSet::new(),
+            members: VecMap::new(),
+            outranked_by: VecSet::new(),
             version: StatusVersion::default(),
             refreshes: 0,
         }
@@ -312,12 +312,12 @@ impl Roster {
     }
 
     /// Returns the absent nodes whose loss this side has accepted.
-    pub(super) fn given_up(&self) -> BTreeSet<Peer> {
+    pub(super) fn given_up(&self) -> VecSet<Peer> {
         self.stable.with_fate(Fate::GivenUp).cloned().collect()
     }
 
     /// Returns the former members that may still be running.
-    pub(super) fn missing(&self) -> BTreeSet<Peer> {
+    pub(super) fn missing(&self) -> VecSet<Peer> {
         self.stable.absent().map(|(peer, _)| peer.clone()).chain(self.given_up()).collect()
     }
 
@@ -347,7 +347,7 @@ impl Roster {
         }
         let has_majority_until = |end: &Duration| self.is_majority_with(|member| member.lease_end >= *end);
         let mut ends: Vec<Duration> = self.members.values().map(|member| member.lease_end).collect();
-        ends.sort_unstable();
+        sort(&mut ends);
         ends.dedup();
         ends.truncate(ends.partition_point(has_majority_until));
         ends.pop()
@@ -355,7 +355,7 @@ impl Roster {
 
     /// Returns the index of a member among all, and their number.
     pub(super) fn place_of(&self, member: &Peer) -> (usize, usize) {
-        (self.members.range(..member).count(), self.members.len())
+        (self.members.before(member).len(), self.members.len())
     }
 
     /// Returns the next time at which the lease from a member ends.
@@ -385,9 +385,9 @@ impl Roster {
     }
 
     /// Returns the nodes that get partitions: those that still reach each other once the draining ones have stopped.
-    pub(super) fn takers(&self) -> BTreeSet<Peer> {
+    pub(super) fn takers(&self) -> VecSet<Peer> {
         let others = self.members.iter().filter(|(_, member)| !member.draining);
-        let mut staying: BTreeSet<&Peer> = others.map(|(peer, _)| peer).collect();
+        let mut staying: VecSet<&Peer> = others.map(|(peer, _)| peer).collect();
         if !self.own.draining {
             staying.insert(&self.me);
         }
@@ -400,7 +400,7 @@ impl Roster {
     }
 
     /// Returns the connected component of `nodes` that continues if they split. A link counts if either end names it.
-    fn first_component(&self, nodes: BTreeSet<&Peer>) -> BTreeSet<Peer> {
+    fn first_component(&self, nodes: VecSet<&Peer>) -> VecSet<Peer> {
         let names_link = |from: &Peer, to: &Peer| self.links_of(from).iter().any(|link| link.peer == *to);
         largest_component(nodes, |one, other| names_link(one, other) || names_link(other, one))
     }
@@ -564,7 +564,7 @@ impl Roster {
     }
 
     /// Returns the latest incarnation of each node that is at most two links away, and its route.
-    fn reachable(&self) -> BTreeMap<Peer, Reachable> {
+    fn reachable(&self) -> VecMap<Peer, Reachable> {
         let ended = self.stable.with_fate(Fate::Ended).collect();
         let mut finder = RouteFinder::new(&self.me.node, ended);
         // The first route wins, so direct links come first, and draining bridges last.
@@ -575,7 +575,7 @@ impl Roster {
             return finder.finish();
         }
         let mut to_bridges: Vec<&Link> = self.links.iter().collect();
-        to_bridges.sort_by_key(|link| link.draining);
+        sort_by_key(&mut to_bridges, |link| link.draining);
         for to_bridge in to_bridges {
             let Some(bridge) = self.members.get(&to_bridge.peer) else { continue };
             for link in &bridge.further_links {
@@ -640,14 +640,14 @@ impl Roster {
         for peer in former.keys() {
             self.stable.handle_link_down(peer);
         }
-        let all: BTreeSet<Peer> = self.members.keys().chain([&self.me]).cloned().collect();
+        let all: VecSet<Peer> = self.members.keys().chain([&self.me]).cloned().collect();
         let encoded = postcard::to_allocvec(&all).unwrap_or_default();
         self.version.set_members_hash(key_hash(&encoded));
     }
 
     /// Decides which side continues, if members become unreachable only because the link to their bridge is gone. They
     /// are probably still running, and rank the sides in the same way.
-    fn rank_after_bridge_loss(&mut self, reachable: &BTreeMap<Peer, Reachable>) {
+    fn rank_after_bridge_loss(&mut self, reachable: &VecMap<Peer, Reachable>) {
         let has_link_to =
             |peer: &Peer| reachable.get(peer).is_some_and(|reached| !reached.route.is_bridged());
         let mut hidden = Vec::new();
@@ -662,7 +662,7 @@ impl Roster {
         }
         let running = reachable.keys().chain(hidden).chain([&self.me]).collect();
         let first = self.first_component(running);
-        self.outranked_by = if first.contains(&self.me) { BTreeSet::new() } else { first };
+        self.outranked_by = if first.contains(&self.me) { VecSet::new() } else { first };
     }
 }
 

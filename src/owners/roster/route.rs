@@ -1,9 +1,7 @@
 //! The graph of links between serving nodes: the route to each member, and the graph's connected components.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::owners::wire::Link;
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap, VecSet};
 
 /// The connections over which a member is reached. A reconnection on the way gives a route that compares unequal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +31,7 @@ impl Route {
 }
 
 /// The route to each other node that serves or is draining.
-pub(crate) type MemberRoutes = BTreeMap<Peer, Route>;
+pub(crate) type MemberRoutes = VecMap<Peer, Route>;
 
 /// A node that is at most two links away.
 pub(super) struct Reachable {
@@ -45,14 +43,14 @@ pub(super) struct Reachable {
 pub(super) struct RouteFinder<'a> {
     me: &'a NodeId,
     /// The peers that have shut down. Outdated lists of links may still name them.
-    ended: BTreeSet<&'a Peer>,
+    ended: VecSet<&'a Peer>,
     /// The last link of each route, and the route.
-    found: BTreeMap<&'a NodeId, (&'a Link, Route)>,
+    found: VecMap<&'a NodeId, (&'a Link, Route)>,
 }
 
 impl<'a> RouteFinder<'a> {
-    pub(super) fn new(me: &'a NodeId, ended: BTreeSet<&'a Peer>) -> Self {
-        Self { me, ended, found: BTreeMap::new() }
+    pub(super) fn new(me: &'a NodeId, ended: VecSet<&'a Peer>) -> Self {
+        Self { me, ended, found: VecMap::new() }
     }
 
     /// Adds one of this node's own links.
@@ -72,8 +70,8 @@ impl<'a> RouteFinder<'a> {
         }
     }
 
-    pub(super) fn finish(self) -> BTreeMap<Peer, Reachable> {
-        let mut reachable = BTreeMap::new();
+    pub(super) fn finish(self) -> VecMap<Peer, Reachable> {
+        let mut reachable = VecMap::new();
         for (link, route) in self.found.into_values() {
             reachable.insert(link.peer.clone(), Reachable { route, draining: link.draining });
         }
@@ -90,12 +88,12 @@ impl<'a> RouteFinder<'a> {
 
 /// Returns the largest connected component of `nodes`, and in a tie the one with the lowest name.
 pub(super) fn largest_component(
-    mut nodes: BTreeSet<&Peer>,
+    mut nodes: VecSet<&Peer>,
     are_linked: impl Fn(&Peer, &Peer) -> bool,
-) -> BTreeSet<Peer> {
-    let mut largest = BTreeSet::new();
+) -> VecSet<Peer> {
+    let mut largest = VecSet::new();
     while let Some(lowest) = nodes.pop_first() {
-        let mut component = BTreeSet::new();
+        let mut component = VecSet::new();
         let mut to_visit = vec![lowest];
         while let Some(from) = to_visit.pop() {
             let neighbours: Vec<&Peer> = nodes.iter().copied().filter(|to| are_linked(from, to)).collect();

@@ -11,6 +11,7 @@ use crate::owners::name::Flavor;
 use crate::owners::rules::Mutation;
 use crate::owners::wire::{Grant, Kind, Report};
 use crate::types::Peer;
+use crate::types::sort::sort_by_key;
 
 /// The result of a claim that every member has supported.
 #[derive(Debug)]
@@ -75,7 +76,7 @@ impl Reports {
         };
         let mut rivals: Vec<Grant> =
             best_grant.into_iter().flat_map(|best| self.rivals_of(best)).cloned().collect();
-        rivals.sort_by_key(|rival| (rival.branch, Reverse(rival.token)));
+        sort_by_key(&mut rivals, |rival| (rival.branch, Reverse(rival.token)));
         Choice { grant: Grant { token, branch, root, owner }, kind, source, rivals }
     }
 

@@ -3,29 +3,28 @@
 //! The takeover makes the minority its own voters. After an outage, several such sides can meet while other nodes stay
 //! away. They are then the majority, so their lines must rank as if a majority had taken over.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{MembershipFacts, track_since};
 use crate::majority::Voters;
 use crate::owners::branch::Branch;
 use crate::owners::wire::Grant;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 
 #[derive(Debug)]
 pub(super) struct Fork {
     voters: Voters,
     /// The branch of each partition before the takeover, or a lower one that a new member has reported.
-    branches: BTreeMap<u32, Branch>,
+    branches: VecMap<u32, Branch>,
     /// The nodes that this side has taken over from, and that have not returned.
-    replaced: BTreeSet<Peer>,
+    replaced: VecSet<Peer>,
     majority_since: Option<Duration>,
     /// True once a member has vanished. A takeover from that node is no part of this one.
     has_lost_member: bool,
 }
 
 impl Fork {
-    pub(super) fn new(voters: Voters, branches: BTreeMap<u32, Branch>, replaced: BTreeSet<Peer>) -> Self {
+    pub(super) fn new(voters: Voters, branches: VecMap<u32, Branch>, replaced: VecSet<Peer>) -> Self {
         Self { voters, branches, replaced, majority_since: None, has_lost_member: false }
     }
 
@@ -46,7 +45,7 @@ impl Fork {
         self.majority_since.is_some()
     }
 
-    pub(super) fn into_branches(self) -> BTreeMap<u32, Branch> {
+    pub(super) fn into_branches(self) -> VecMap<u32, Branch> {
         self.branches
     }
 
@@ -90,14 +89,14 @@ mod tests {
 
     /// Returns the fork of `a`, which has taken over alone from the other four voters.
     fn fork() -> Fork {
-        let replaced = BTreeSet::from(OTHERS.map(peer));
+        let replaced = VecSet::from(OTHERS.map(peer));
         let mut view = replaced.clone();
         view.insert(peer("a"));
         let members = view.iter().map(|peer| (peer.clone(), Voting::Ballots)).collect();
         let seen = Observation { view, members, is_agreed: true, ..Observation::default() };
         let mut stable = StableView::new(peer("a"), Duration::MAX, false);
         stable.handle_observation(seen, Duration::ZERO);
-        Fork::new(stable.voters().clone(), BTreeMap::new(), replaced)
+        Fork::new(stable.voters().clone(), VecMap::new(), replaced)
     }
 
     /// Tells the fork that these nodes are the members, and that the other voters are missing.

@@ -3,9 +3,8 @@
 //! The state of a partition of actors only lists them. An owner whose state may lack one of them would start its
 //! successor too early, so this also tracks which states list them.
 
-use std::collections::BTreeMap;
-
 use crate::owners::wire::Grant;
+use crate::types::VecMap;
 
 /// The leaving actors of one ownership.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,7 +25,7 @@ impl Leaving {
 
 /// One service's leaving actors on this node, by partition and by the token of their ownership. No inner map is empty.
 #[derive(Debug, Default)]
-pub(crate) struct LeavingActors(BTreeMap<u32, BTreeMap<u64, Leaving>>);
+pub(crate) struct LeavingActors(VecMap<u32, VecMap<u64, Leaving>>);
 
 // Getters.
 impl LeavingActors {

@@ -41,7 +41,6 @@ mod ranking;
 mod returns;
 mod slot;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -57,7 +56,7 @@ use super::wire::{Answer, Grant, Kind, REPORTS_PER_MESSAGE, Report};
 use super::{Acquired, Inherited, ServiceConfig};
 use crate::cache::PartitionId;
 use crate::majority::Voters;
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap, VecSet};
 
 use choice::{Choice, Reports};
 use clock::HybridClock;
@@ -73,9 +72,9 @@ pub(super) struct MembershipFacts {
     pub(super) members: MemberRoutes,
     pub(super) members_hash: u64,
     /// The former members that may still be running.
-    pub(super) missing: BTreeSet<Peer>,
+    pub(super) missing: VecSet<Peer>,
     /// The missing nodes that no longer count as voters, because this side has accepted their loss.
-    pub(super) given_up: BTreeSet<Peer>,
+    pub(super) given_up: VecSet<Peer>,
     /// True if this node knows of each node in the view whether it serves, and which links it has.
     pub(super) complete: bool,
     /// True once the nodes have agreed on a view with this one.
@@ -92,7 +91,7 @@ pub(super) struct MembershipFacts {
     /// True if nodes that this one has lost together with their bridge take over instead of it.
     pub(super) outranked: bool,
     /// The members that must hand their partitions over, and may need this node to forward their messages for that.
-    pub(super) leaving: BTreeSet<Peer>,
+    pub(super) leaving: VecSet<Peer>,
     /// True if a node in `leaving` has actors.
     pub(super) bridges_actors: bool,
     /// True if this node's options are not the cluster's, or another process has taken its name.
@@ -164,7 +163,7 @@ pub(crate) struct Table {
     ranking: Ranking,
     returns: ReturningNodes,
     clock: HybridClock,
-    slots: BTreeMap<u32, Slot>,
+    slots: VecMap<u32, Slot>,
     leaving_actors: LeavingActors,
 }
 
@@ -565,11 +564,11 @@ impl Table {
 
     /// Returns the partitions to [promote](Slot::promote), with their former branches, once a minority's side has become
     /// the majority.
-    pub(super) fn poll_promotions(&mut self, now: Duration) -> BTreeMap<u32, Branch> {
+    pub(super) fn poll_promotions(&mut self, now: Duration) -> VecMap<u32, Branch> {
         let delay = Terms::of(&self.config).promise();
         match self.ranking.poll_fork_end(delay, now) {
             Some(branches) if !self.facts.missing.is_empty() => branches,
-            Some(_) | None => BTreeMap::new(),
+            Some(_) | None => VecMap::new(),
         }
     }
 

@@ -7,14 +7,13 @@
 //! | That side becomes the majority. | The fork ends, and its lines are promoted to a majority's rank. |
 //! | This node has only been alone, and meets a cluster. | Its lines rank behind that cluster's. |
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::MembershipFacts;
 use super::fork::Fork;
 use crate::owners::branch::Branch;
 use crate::owners::wire::{Grant, Report};
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap};
 
 /// The time in which the reports of a node's new members arrive.
 pub(super) const MEETING_TIME: Duration = Duration::from_secs(3);
@@ -136,7 +135,7 @@ impl Ranking {
     }
 
     /// Ends the fork once this side has been the majority for `delay`, and returns each partition's branch before it.
-    pub(super) fn poll_fork_end(&mut self, delay: Duration, now: Duration) -> Option<BTreeMap<u32, Branch>> {
+    pub(super) fn poll_fork_end(&mut self, delay: Duration, now: Duration) -> Option<VecMap<u32, Branch>> {
         self.fork.take_if(|fork| fork.has_ended(delay, now)).map(Fork::into_branches)
     }
 }

@@ -3,16 +3,15 @@
 //! A link carries calls some round trips before the reports. A key that started empty meanwhile would be the winning
 //! side's, and replace the returning node's state.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::ranking::MEETING_TIME;
 use super::{MembershipFacts, track_since};
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap};
 
 /// Each such node, with the time since which it is known to be back.
 #[derive(Debug, Default)]
-pub(super) struct ReturningNodes(BTreeMap<Peer, Option<Duration>>);
+pub(super) struct ReturningNodes(VecMap<Peer, Option<Duration>>);
 
 impl ReturningNodes {
     pub(super) fn handle_facts(&mut self, before: &MembershipFacts, facts: &MembershipFacts) {

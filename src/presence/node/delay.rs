@@ -23,6 +23,7 @@ use super::links::{LinkId, Links, link_id};
 use super::log::Log;
 use super::message::{Found, Question, Reply};
 use crate::presence::types::{Entry, PresenceEvent, Record};
+use crate::types::VecMap;
 
 /// The memory of a departed entry beyond its key and metadata.
 const DEPARTED_BYTES: usize = 256;
@@ -42,7 +43,7 @@ pub(super) struct DelayedView {
     /// By key. Such a key has no departed entry, and may have other entries in the replica.
     unconfirmed: BTreeMap<Arc<str>, Entry>,
     /// The recalled records whose metadata the view shows in place of the replica's, by owner and entry number.
-    pinned: BTreeMap<LinkId, BTreeMap<u64, Record>>,
+    pinned: VecMap<LinkId, BTreeMap<u64, Record>>,
 }
 
 impl DelayedView {
@@ -114,7 +115,7 @@ impl DelayedView {
     /// Pins the entries that the replica lacks, if this node is subscribed to their owner (`has_feed`). Returns those
     /// owners. Must be called before the watchers take their first snapshot.
     pub(super) fn pin(&mut self, has_feed: impl Fn(LinkId) -> bool) -> Vec<LinkId> {
-        let mut pinned: BTreeMap<LinkId, BTreeMap<u64, Record>> = BTreeMap::new();
+        let mut pinned: VecMap<LinkId, BTreeMap<u64, Record>> = VecMap::new();
         for entry in self.entries() {
             let owner = link_id(&entry.id().owner);
             if has_feed(owner) {

@@ -5,17 +5,17 @@
 //! A lookup also returns the nodes that have not promised the asker's placement, because they may have entries without
 //! being registered here.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::Mutation;
 use super::link_map::LinkMap;
 use super::links::{LinkId, Links, Placement, Topic};
 use super::message::{Answer, Lookup, Message};
-use crate::types::Group;
+use crate::types::{Group, VecSet};
 
 #[derive(Debug, Default)]
 struct Listing {
-    owners: BTreeSet<LinkId>,
+    owners: VecSet<LinkId>,
     /// The watching nodes, each with its unanswered lookup.
     watchers: LinkMap<Option<Lookup>>,
 }

@@ -3,7 +3,7 @@
 //! A query begins with a lookup at the group's directory. Nodes with another placement may register elsewhere, so the
 //! query also asks the peers that had not promised this node's placement at its start.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Mutation;
@@ -11,7 +11,7 @@ use super::link_map::LinkMap;
 use super::links::{LinkId, Links, Topic};
 use super::message::{Message, Question, Reply};
 use crate::presence::types::Entry;
-use crate::types::{Group, NodeId};
+use crate::types::{Group, NodeId, VecSet};
 
 /// The consumer of a query's outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub(crate) struct Outcome {
     pub(crate) count: u64,
     /// Each entry, with the rest of its leave delay if it has departed.
     pub(crate) entries: Vec<(Entry, Option<Duration>)>,
-    pub(crate) missing: BTreeSet<NodeId>,
+    pub(crate) missing: VecSet<NodeId>,
 }
 
 #[derive(Debug)]

@@ -1,6 +1,5 @@
 //! The part of [`Node`] that needs the capability `RoomQueries`: it connects queries, tenures and the reporter.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::links::{LinkId, Topic};
@@ -8,7 +7,8 @@ use super::message::{Notice, Question, Rank, Reply};
 use super::query::{Outcome, Purpose};
 use super::{Effect, Mutation, Node};
 use crate::presence::types::GroupEvent;
-use crate::types::{Group, NodeId};
+use crate::types::sort::sort;
+use crate::types::{Group, NodeId, VecSet};
 
 // Queries.
 impl Node {
@@ -16,7 +16,7 @@ impl Node {
     pub(crate) fn outdated(&self) -> Vec<NodeId> {
         let outdated = self.links.all.values().filter(|link| link.room_queries == Some(false));
         let mut nodes: Vec<NodeId> = outdated.map(|link| link.peer.node.clone()).collect();
-        nodes.sort();
+        sort(&mut nodes);
         nodes
     }
 
@@ -33,7 +33,7 @@ impl Node {
         if let Some(query) = replica.views.get(&delay)?.recall {
             return Some(query);
         }
-        let except: BTreeSet<LinkId> = replica.loaded().chain(self.links.cut_off()).collect();
+        let except: VecSet<LinkId> = replica.loaded().chain(self.links.cut_off()).collect();
         let question = Question::Recall { delay, except: except.into_iter().collect(), after: (0, 0) };
         let query = self.queries.start(&mut self.links, group, question, Purpose::Recall(delay));
         replica.views.get_mut(&delay)?.recall = Some(query);

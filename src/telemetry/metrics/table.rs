@@ -1,11 +1,10 @@
 //! The name, labels and source of every counter and gauge.
 
-use std::collections::BTreeMap;
-
 use crate::driver::Driver;
 use crate::node::Status;
 use crate::telemetry::health::health;
 use crate::telemetry::links::LinkWatch;
+use crate::types::VecMap;
 
 /// The name and the value of a label.
 pub(super) type Label = (&'static str, String);
@@ -139,7 +138,7 @@ fn cluster(table: &mut Table, driver: &Driver, view_changes: u64) {
 
 fn zones(table: &mut Table, driver: &Driver) {
     let zones = driver.zones();
-    let mut sizes = BTreeMap::new();
+    let mut sizes = VecMap::new();
     for zone in zones.values() {
         *sizes.entry(zone.as_str()).or_default() += 1;
     }

@@ -6,6 +6,7 @@ use super::table::{self, Kind, Label, Sample};
 use super::{BUCKETS, DURATION_HELP, DURATION_NAME, Histogram, view_change_durations};
 use crate::driver::Driver;
 use crate::muster::Muster;
+use crate::types::sort::sort_by_key;
 
 impl Muster {
     /// Returns this scope's current metrics in the Prometheus text format.
@@ -47,7 +48,7 @@ impl Display for Scrape<'_> {
         let durations = view_change_durations(self.0);
         let mut samples = table::sample(self.0, durations.count);
         // The series of a metric must be adjacent, also those of different caches.
-        samples.sort_by_key(|sample| sample.name);
+        sort_by_key(&mut samples, |sample| sample.name);
         let mut previous = None;
         for sample @ Sample { name, help, kind, labels, .. } in &samples {
             if previous != Some(name) {

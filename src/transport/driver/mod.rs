@@ -30,7 +30,6 @@ mod task;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -43,7 +42,7 @@ use super::waiters::SendWaiters;
 use super::{Frame, Inbound, SendError, TransportError, cork};
 use crate::runtime::sync::modelled::atomic::AtomicUsize;
 use crate::runtime::sync::{RwLock, RwLockWriteGuard};
-use crate::types::{Incarnation, NodeId, Peer};
+use crate::types::{Incarnation, NodeId, Peer, VecMap, VecSet};
 #[cfg(feature = "tcp-no-provider")]
 pub(crate) use handle::DirectWriter;
 pub(crate) use handle::{RawHandle, WriterStep, is_dialled};
@@ -103,11 +102,11 @@ pub(crate) enum Event {
 struct State {
     links: Links,
     /// The connections that have tasks of their own.
-    handles: BTreeMap<RawId, Arc<RawHandle>>,
+    handles: VecMap<RawId, Arc<RawHandle>>,
     /// Connections that tried to write while effects were pending.
-    waiting_writers: BTreeSet<RawId>,
+    waiting_writers: VecSet<RawId>,
     /// The suspect peers whose host refused the last dial, which suggests that their process has ended.
-    refused: BTreeSet<NodeId>,
+    refused: VecSet<NodeId>,
     last_raw: u64,
     events: Vec<Event>,
     /// True while a task is running effects. No reader begins to report frames meanwhile.
@@ -164,9 +163,9 @@ impl LinkDriver {
         let node = me.node.clone();
         let state = State {
             links: Links::new(me, inbound.terms().clone(), config),
-            handles: BTreeMap::new(),
-            waiting_writers: BTreeSet::new(),
-            refused: BTreeSet::new(),
+            handles: VecMap::new(),
+            waiting_writers: VecSet::new(),
+            refused: VecSet::new(),
             last_raw: 0,
             events: Vec::new(),
             running: false,

@@ -13,14 +13,13 @@
 //! Only refusals from before discovery has settled make a [`Problem::Refused`]. A running node is therefore
 //! not affected by a misconfigured newcomer, even if it dials that newcomer.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::LinkDriver;
 use crate::transport::Problem;
 use crate::transport::link::{Refusal, Time};
 use crate::transport::tick_timeout::TickTimeout;
-use crate::types::NodeId;
+use crate::types::{NodeId, VecMap, VecSet};
 
 /// The limit on refusals that a [`Problem::Refused`] lists.
 const MAX_REFUSALS: usize = 16;
@@ -36,7 +35,7 @@ pub(super) struct Startup {
     /// True once any session has begun.
     linked: bool,
     /// The reason of each peer's refusal. Empty once `linked` is true.
-    refusals: BTreeMap<String, String>,
+    refusals: VecMap<String, String>,
     offline: Option<String>,
     reported: Option<Problem>,
 }
@@ -44,7 +43,7 @@ pub(super) struct Startup {
 impl Startup {
     pub(super) fn new(now: Time, singleton_timeout: Duration) -> Self {
         let retries = Some(TickTimeout::new(now, singleton_timeout));
-        Self { retries, linked: false, refusals: BTreeMap::new(), offline: None, reported: None }
+        Self { retries, linked: false, refusals: VecMap::new(), offline: None, reported: None }
     }
 
     pub(super) fn is_settled(&self) -> bool {
@@ -113,16 +112,16 @@ impl Startup {
 /// The first round of discovery, for a transport that knows the other nodes by name when it starts.
 #[derive(Debug)]
 pub(crate) struct Awaited {
-    known: BTreeSet<NodeId>,
-    untried: BTreeSet<NodeId>,
+    known: VecSet<NodeId>,
+    untried: VecSet<NodeId>,
     /// The untried nodes that have been reported up, but may not have confirmed the session yet.
-    up: BTreeSet<NodeId>,
+    up: VecSet<NodeId>,
     timeout: TickTimeout,
 }
 
 impl Awaited {
-    pub(crate) fn new(known: BTreeSet<NodeId>, now: Time, timeout: Duration) -> Self {
-        Self { untried: known.clone(), known, up: BTreeSet::new(), timeout: TickTimeout::new(now, timeout) }
+    pub(crate) fn new(known: VecSet<NodeId>, now: Time, timeout: Duration) -> Self {
+        Self { untried: known.clone(), known, up: VecSet::new(), timeout: TickTimeout::new(now, timeout) }
     }
 
     pub(crate) fn is_known(&self, node: &NodeId) -> bool {
@@ -179,8 +178,8 @@ impl Awaited {
 /// [`MAX_LOGGED_OTHERS`] lines about such unknown nodes no more are logged until a session begins or resumes.
 #[derive(Debug, Default)]
 pub(super) struct RefusalLog {
-    sought: BTreeSet<String>,
-    others: BTreeSet<String>,
+    sought: VecSet<String>,
+    others: VecSet<String>,
 }
 
 impl RefusalLog {

@@ -1,13 +1,12 @@
 //! Dial scheduling: at most one attempt per node at a time, with exponential backoff and jitter.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::runtime::timing::Backoff;
 use crate::transport::link::Time;
-use crate::types::NodeId;
+use crate::types::{NodeId, VecMap};
 
 /// The wait after a refused handshake, which only a change of configuration or membership can cure. It is shorter than
 /// the default wait of a starting node, so that a restarted peer is dialled before it believes that it is alone.
@@ -18,7 +17,7 @@ const MAX_NAMES: usize = 16_384;
 
 #[derive(Debug, Default)]
 pub(super) struct Dials {
-    names: BTreeMap<NodeId, Dial>,
+    names: VecMap<NodeId, Dial>,
 }
 
 #[derive(Debug, Default)]

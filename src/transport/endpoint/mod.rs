@@ -76,7 +76,6 @@ mod connection;
 mod dials;
 mod io;
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::future::{Future, ready};
 use std::sync::Arc;
@@ -89,7 +88,7 @@ use futures_sink::Sink;
 use super::driver::{self, Awaited, LinkDriver, Slot, StartGuard, Stop, next_incarnation};
 use super::link::{LinkConfig, LinkStats, Links};
 use super::{Frame, Inbound, SendError, TransportError};
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecSet};
 use io::{EndpointIo, Shared, Tasks};
 
 /// The network-independent part of a transport. See the [module documentation](self).
@@ -204,7 +203,7 @@ impl Endpoint {
         })?;
         let guard = StartGuard::new(|| shared.driver.stop(Stop::Abort));
         let tasks = Tasks(shared.clone());
-        let others = |nodes: N| nodes.into_iter().filter(|node| *node != self.node).collect::<BTreeSet<_>>();
+        let others = |nodes: N| nodes.into_iter().filter(|node| *node != self.node).collect::<VecSet<_>>();
         let joined = shared.driver.unless_stopped(join(Running(shared.clone()))).await.map(others);
         let known = match joined {
             Ok(known) => known,

@@ -1,8 +1,6 @@
 //! Deduplicates warnings about invalid input: one log line per peer and cause.
 
-use std::collections::BTreeSet;
-
-use crate::types::NodeId;
+use crate::types::{NodeId, VecSet};
 
 /// The limit on log lines in total, so that a peer that keeps changing its name cannot flood the log.
 const MAX_LINES: usize = 1024;
@@ -10,7 +8,7 @@ const MAX_LINES: usize = 1024;
 /// The pairs of peer and cause that have been logged.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogOnce {
-    logged: BTreeSet<(Option<NodeId>, &'static str)>,
+    logged: VecSet<(Option<NodeId>, &'static str)>,
 }
 
 impl LogOnce {

@@ -1,11 +1,11 @@
 //! Raw connections: their phase, their queued control messages, and which of them have output.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use super::dirty::Dirty;
 use super::packet::ControlMessage;
 use super::{Packet, RawId, Time, packet};
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap};
 
 /// The handshake phase of a connection. The parent module shows the transitions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub(super) struct RawConnection {
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "testing", derive(Clone))]
 pub(super) struct RawConnections {
-    states: BTreeMap<RawId, RawConnection>,
+    states: VecMap<RawId, RawConnection>,
     dirty: Dirty,
 }
 
@@ -162,7 +162,7 @@ impl RawConnections {
     }
 
     #[cfg(test)]
-    pub(super) fn all(&self) -> &BTreeMap<RawId, RawConnection> {
+    pub(super) fn all(&self) -> &VecMap<RawId, RawConnection> {
         &self.states
     }
 }

@@ -3,19 +3,17 @@
 //! A name is *vacant* when it has lost its selected connection. The handshake then repeats admission for the connection
 //! that has been waiting.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::RawId;
-use crate::types::NodeId;
+use crate::types::{NodeId, VecMap, VecSet};
 
 /// For each name, the connection that the handshake has selected, and at most one *parked* connection. A parked
 /// connection waits in [`Phase::Probing`](super::raw::Phase::Probing) to learn whether the selected one is alive.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Selection {
-    current: BTreeMap<NodeId, RawId>,
-    parked: BTreeMap<NodeId, RawId>,
+    current: VecMap<NodeId, RawId>,
+    parked: VecMap<NodeId, RawId>,
     /// Names that lost their selected connection during the current input. Empty between inputs.
-    vacant: BTreeSet<NodeId>,
+    vacant: VecSet<NodeId>,
 }
 
 impl Selection {
@@ -76,12 +74,12 @@ impl Selection {
     }
 
     #[cfg(test)]
-    pub(super) fn all_current(&self) -> &BTreeMap<NodeId, RawId> {
+    pub(super) fn all_current(&self) -> &VecMap<NodeId, RawId> {
         &self.current
     }
 
     #[cfg(test)]
-    pub(super) fn all_parked(&self) -> &BTreeMap<NodeId, RawId> {
+    pub(super) fn all_parked(&self) -> &VecMap<NodeId, RawId> {
         &self.parked
     }
 }

@@ -1,7 +1,6 @@
 //! The link layer's current time and all its timers: one per connection, one per session, and one for delayed
 //! acknowledgements.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::ack::AckTimer;
@@ -9,7 +8,7 @@ use super::raw::RawConnection;
 use super::session::Session;
 use super::{LinkConfig, RawId, Time};
 use crate::runtime::timing::earliest;
-use crate::types::NodeId;
+use crate::types::{NodeId, VecSet};
 
 /// The owner of a deadline.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,7 +25,7 @@ pub(super) enum Timer {
 pub(super) struct Timers {
     /// The latest time that any input has carried.
     now: Time,
-    deadlines: BTreeSet<(Time, Timer)>,
+    deadlines: VecSet<(Time, Timer)>,
     acks: AckTimer,
     /// How long a session without a connection outlasts `reconnect_grace`.
     redial_margin: Duration,
@@ -114,7 +113,7 @@ impl Timers {
     }
 
     #[cfg(test)]
-    pub(super) fn deadlines(&self) -> &BTreeSet<(Time, Timer)> {
+    pub(super) fn deadlines(&self) -> &VecSet<(Time, Timer)> {
         &self.deadlines
     }
 }

@@ -3,7 +3,6 @@
 //! Rules stack: every rule that matches a packet applies, in the order in which the rules were added. All
 //! random choices come from one seeded generator.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use tokio::time::Instant;
 
 use super::connection::DeliveryOrder;
 use crate::transport::Lane;
-use crate::types::NodeId;
+use crate::types::{NodeId, VecMap};
 
 /// Identifies a rule for [`Network::remove_rule`](super::Network::remove_rule).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -54,7 +53,7 @@ struct Rule {
 pub(super) struct Faults {
     rules: Vec<Rule>,
     /// The rule that `set_delay` installed for each direction.
-    delays: BTreeMap<(NodeId, NodeId), RuleId>,
+    delays: VecMap<(NodeId, NodeId), RuleId>,
     last: u64,
     rng: SplitMix64,
 }
@@ -68,7 +67,7 @@ pub(super) struct Outcome {
 
 impl Faults {
     pub(super) fn new(seed: u64) -> Self {
-        Self { rules: Vec::new(), delays: BTreeMap::new(), last: 0, rng: SplitMix64::seed_from_u64(seed) }
+        Self { rules: Vec::new(), delays: VecMap::new(), last: 0, rng: SplitMix64::seed_from_u64(seed) }
     }
 
     pub(super) fn add(&mut self, from: Option<NodeId>, to: Option<NodeId>, fault: Fault) -> RuleId {

@@ -1,6 +1,6 @@
 //! The I/O of an in-memory node: its inbox, its delayed packets and its redials.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use super::connection::{Arrival, Connection, Item, NodeState};
 use crate::runtime::timing::Backoff;
 use crate::transport::driver::{Awaited, Io};
 use crate::transport::link::{Links, Output, RawId, Refusal, Time};
-use crate::types::NodeId;
+use crate::types::{NodeId, VecMap, VecSet};
 
 /// The number of inbox items that one pass of the driver's task reads before it delivers the resulting frames.
 const BATCH: usize = 512;
@@ -20,19 +20,19 @@ const BATCH: usize = 512;
 pub(super) struct MemoryIo {
     network: Arc<Shared>,
     end: Arc<NodeState>,
-    connections: BTreeMap<RawId, Arc<Connection>>,
+    connections: VecMap<RawId, Arc<Connection>>,
     /// Connections that have frames to write but no capacity.
-    blocked: BTreeSet<RawId>,
+    blocked: VecSet<RawId>,
     arrived: VecDeque<Arrival>,
     /// Items that a fault has delayed, by their delivery time and then in order of arrival.
     late: BTreeMap<(Instant, u64), Item>,
     last_late: u64,
     /// The time of the next dial to each node.
-    redial: BTreeMap<NodeId, Time>,
-    backoffs: BTreeMap<NodeId, Backoff>,
+    redial: VecMap<NodeId, Time>,
+    backoffs: VecMap<NodeId, Backoff>,
     /// Nodes whose handshake was refused. They are not dialled again: their configuration can change only by a restart,
     /// which reconnects them.
-    refused: BTreeSet<NodeId>,
+    refused: VecSet<NodeId>,
     awaited: Awaited,
 }
 
@@ -138,19 +138,19 @@ impl Io for MemoryIo {
 
 impl MemoryIo {
     /// `known` are the nodes for which the start waits.
-    pub(super) fn new(network: Arc<Shared>, end: Arc<NodeState>, known: BTreeSet<NodeId>) -> Self {
+    pub(super) fn new(network: Arc<Shared>, end: Arc<NodeState>, known: VecSet<NodeId>) -> Self {
         Self {
             awaited: Awaited::new(known, end.driver.now(), network.config.suspect_after),
             network,
             end,
-            connections: BTreeMap::new(),
-            blocked: BTreeSet::new(),
+            connections: VecMap::new(),
+            blocked: VecSet::new(),
             arrived: VecDeque::new(),
             late: BTreeMap::new(),
             last_late: 0,
-            redial: BTreeMap::new(),
-            backoffs: BTreeMap::new(),
-            refused: BTreeSet::new(),
+            redial: VecMap::new(),
+            backoffs: VecMap::new(),
+            refused: VecSet::new(),
         }
     }
 

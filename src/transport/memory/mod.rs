@@ -24,7 +24,6 @@ mod connection;
 mod faults;
 mod io;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,8 +36,9 @@ use tokio::time::Instant;
 use super::driver::{self, LinkDriver, Slot, StartGuard, Stop, TaskGuard, next_incarnation};
 use super::link::{LinkConfig, LinkStats, Links, RawId};
 use super::{Frame, Inbound, SendError, Transport, TransportError};
+use crate::runtime::boxed_task::boxed;
 use crate::runtime::sync::Mutex;
-use crate::types::{Incarnation, NameError, NodeId, Peer};
+use crate::types::{Incarnation, NameError, NodeId, Peer, VecMap, VecSet};
 use connection::{Arrival, Connection, Item, NodeState};
 use faults::Faults;
 pub use faults::{Fault, RuleId};
@@ -69,13 +69,13 @@ struct Shared {
 struct State {
     last_incarnation: Option<Incarnation>,
     last_raw: u64,
-    nodes: BTreeMap<NodeId, Arc<NodeState>>,
+    nodes: VecMap<NodeId, Arc<NodeState>>,
     /// The connection of each pair of nodes, keyed with the lower name first.
-    connections: BTreeMap<(NodeId, NodeId), Arc<Connection>>,
+    connections: VecMap<(NodeId, NodeId), Arc<Connection>>,
     /// The directions that are cut, as (sender, receiver).
-    cuts: BTreeSet<(NodeId, NodeId)>,
+    cuts: VecSet<(NodeId, NodeId)>,
     /// Those of the cuts that refuse a dial instead of dropping it.
-    refusing: BTreeSet<(NodeId, NodeId)>,
+    refusing: VecSet<(NodeId, NodeId)>,
 }
 
 impl NetworkBuilder {
@@ -353,7 +353,7 @@ impl State {
 }
 
 /// The task of a node that is starting, and the nodes for which its start waits.
-type Starting = (TaskGuard, BTreeSet<NodeId>);
+type Starting = (TaskGuard, VecSet<NodeId>);
 
 impl Shared {
     /// Adds a new incarnation of `node` and connects it to all other nodes. Also returns the nodes for which
@@ -530,7 +530,7 @@ impl Transport for MemoryTransport {
             inbound.started_alone();
         }
         let io = io::MemoryIo::new(network.clone(), end.clone(), known);
-        tokio::spawn(driver::run(end.clone(), io, alive));
+        tokio::spawn(boxed(driver::run(end.clone(), io, alive)));
         StartGuard::new(|| network.remove(&end)).started(&end.driver).await
     }
 

@@ -2,7 +2,6 @@
 //!
 //! A send window limits the bytes that the peer has not yet confirmed.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_nats::Subject;
@@ -14,7 +13,7 @@ use super::envelope::Key;
 use super::subject::InstanceId;
 use super::table::Connection;
 use crate::transport::link::{LinkConfig, RawId};
-use crate::types::NodeId;
+use crate::types::{NodeId, VecMap};
 
 /// An upper bound in bytes on the link layer's frame prefix and on its control packets.
 const PACKET_EXTRA: usize = 4096;
@@ -37,7 +36,7 @@ pub(super) struct Opener {
     /// The size to which a send window may grow, in bytes.
     max_window: u32,
     /// Reduced initial send windows, in bytes, for instances that dropped messages.
-    reduced_windows: BTreeMap<InstanceId, u32>,
+    reduced_windows: VecMap<InstanceId, u32>,
     /// The number of reduced windows at which all of them are forgotten.
     max_reduced_windows: usize,
 }
@@ -49,7 +48,7 @@ impl Opener {
             ping_timeout: link.ping_timeout,
             longest_packet: link.max_frame.saturating_add(PACKET_EXTRA),
             max_window: u32::try_from(limits.window).unwrap_or(u32::MAX),
-            reduced_windows: BTreeMap::new(),
+            reduced_windows: VecMap::new(),
             max_reduced_windows: limits.peers,
         }
     }

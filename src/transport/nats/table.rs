@@ -9,6 +9,7 @@ use super::connection::RawConnection;
 use super::envelope::Key;
 use super::subject::InstanceId;
 use crate::transport::link::{RawId, Time};
+use crate::types::{VecMap, VecSet};
 
 /// A raw connection, with its congestion window and its subjects.
 pub(super) struct Connection {
@@ -37,16 +38,16 @@ impl Connection {
 #[derive(Default)]
 pub(super) struct ConnectionTable {
     last_raw: u64,
-    open: BTreeMap<RawId, Connection>,
+    open: VecMap<RawId, Connection>,
     keys: BTreeMap<Key, RawId>,
-    instances: BTreeMap<InstanceId, RawId>,
+    instances: VecMap<InstanceId, RawId>,
     /// The instances of connections closed during this pass of the driver's task, so that a refused handshake that is
     /// handled later in the pass can still be attributed to its instance.
-    closed: BTreeMap<RawId, InstanceId>,
+    closed: VecMap<RawId, InstanceId>,
     /// Connections that have output but no capacity.
-    blocked: BTreeSet<RawId>,
+    blocked: VecSet<RawId>,
     /// Connections that have received data and may owe credit.
-    received: BTreeSet<RawId>,
+    received: VecSet<RawId>,
     /// Connections whose handshake is incomplete, by the time of their next probe.
     probes: BTreeSet<(Time, RawId)>,
 }
@@ -133,7 +134,7 @@ impl ConnectionTable {
         self.blocked.insert(raw);
     }
 
-    pub(super) fn take_blocked(&mut self) -> BTreeSet<RawId> {
+    pub(super) fn take_blocked(&mut self) -> VecSet<RawId> {
         std::mem::take(&mut self.blocked)
     }
 
@@ -142,7 +143,7 @@ impl ConnectionTable {
         self.received.insert(raw);
     }
 
-    pub(super) fn take_received(&mut self) -> BTreeSet<RawId> {
+    pub(super) fn take_received(&mut self) -> VecSet<RawId> {
         std::mem::take(&mut self.received)
     }
 

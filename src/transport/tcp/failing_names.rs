@@ -2,16 +2,16 @@
 //!
 //! A node's name often does not resolve while that node starts or restarts, so only a lasting failure counts.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::transport::link::Time;
+use crate::types::VecMap;
 
 const MAX_FAILURE: Duration = Duration::from_secs(60);
 
 /// The configured names whose latest lookup has failed.
 #[derive(Debug, Default)]
-pub(super) struct FailingNames(BTreeMap<String, Failures>);
+pub(super) struct FailingNames(VecMap<String, Failures>);
 
 /// The times of the first and the last of consecutive failures.
 #[derive(Debug)]

@@ -2,7 +2,6 @@
 //!
 //! Dials and name lookups run in tasks of their own, and report back through the mesh's input queue.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,7 +13,7 @@ use super::mesh::{Input, Mesh};
 use super::outage::Outage;
 use crate::transport::driver::{Event, Io, is_dialled};
 use crate::transport::link::{RawId, Refusal, Time};
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap};
 
 /// A starting node takes a higher incarnation number if a peer has already seen its first one, and that closes all its
 /// connections. The start is then delayed by up to this long, so that the node can link again.
@@ -33,7 +32,7 @@ pub(super) struct TcpIo {
     /// While the node has not linked under its raised incarnation, the time until which the start waits.
     relink_by: Option<Time>,
     /// The connection on which each linked node was last sent the full peer list.
-    peer_list_sent: BTreeMap<NodeId, RawId>,
+    peer_list_sent: VecMap<NodeId, RawId>,
     outage: Outage,
 }
 
@@ -147,7 +146,7 @@ impl TcpIo {
             book,
             inputs: Vec::new(),
             relink_by: None,
-            peer_list_sent: BTreeMap::new(),
+            peer_list_sent: VecMap::new(),
             outage: Outage::None,
         }
     }

@@ -13,7 +13,6 @@
 //! An incoming connection holds a permit for its whole handshake. Together with the timeout and the message size limit,
 //! this bounds the resources that unauthenticated peers can use.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +30,7 @@ use super::socket::{ReadHalf, WriteHalf};
 use super::tls::TlsOptions;
 use crate::runtime::sync::Mutex;
 use crate::transport::driver::TaskGuard;
+use crate::types::VecMap;
 
 /// Delay after a failed accept, whose usual cause is a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -48,7 +48,7 @@ pub(super) struct HandshakeLimiter {
 #[derive(Debug, Default)]
 struct Pending {
     total: usize,
-    by_ip: BTreeMap<Option<IpAddr>, usize>,
+    by_ip: VecMap<Option<IpAddr>, usize>,
 }
 
 /// Permission for one handshake, released on drop.

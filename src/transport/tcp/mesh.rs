@@ -3,7 +3,6 @@
 //!
 //! Discovery exchanges its peer lists over the same connections as the link layer.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
@@ -20,7 +19,7 @@ use super::stats::Counters;
 use crate::runtime::sync::Mutex;
 use crate::transport::driver::LinkDriver;
 use crate::transport::link::RawId;
-use crate::types::NodeId;
+use crate::types::{NodeId, VecMap};
 
 /// The number of queued inputs above which discovery messages are dropped and counted.
 const MAX_INPUTS: usize = 1024;
@@ -47,7 +46,7 @@ pub(super) struct Mesh {
     pub(super) counters: Arc<Counters>,
     pub(super) load: NodeLoad,
     /// The connections that the link layer has not closed yet.
-    pub(super) connections: Mutex<BTreeMap<RawId, Arc<Connection>>>,
+    pub(super) connections: Mutex<VecMap<RawId, Arc<Connection>>>,
     pub(super) inputs: Mutex<Vec<Input>>,
     /// The members known to discovery.
     pub(super) members: Mutex<Arc<[MemberInfo]>>,

@@ -228,6 +228,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use tokio::net::TcpListener;
 
+use crate::runtime::boxed_task::boxed;
 use crate::runtime::sync::Mutex;
 use crate::transport::driver::{
     self, Event, LinkDriver, Slot, StartGuard, Stop, TaskGuard, next_incarnation,
@@ -521,9 +522,9 @@ fn launch(
     };
     let mut book = AddressBook::new(config, random()?);
     book.set_retrying(!mesh.driver.inbound().singleton_timeout().is_zero());
-    tokio::spawn(listener::listen(mesh.clone(), alive.clone(), ours.clone(), listener));
+    tokio::spawn(boxed(listener::listen(mesh.clone(), alive.clone(), ours.clone(), listener)));
     let dialer = Dialer { mesh: mesh.clone(), alive: alive.clone(), ours };
-    tokio::spawn(driver::run(mesh.clone(), io::TcpIo::new(dialer, book), alive));
+    tokio::spawn(boxed(driver::run(mesh.clone(), io::TcpIo::new(dialer, book), alive)));
     Ok(())
 }
 

@@ -26,6 +26,7 @@ use crate::cache::operation::{Key, ReadCommand};
 use crate::cache::term::EncodedTerm;
 use crate::cache::{CacheError, Found, PartitionId, Pattern, Record, Term, TermError, var};
 use crate::config::ConfigError;
+use crate::types::sort::sort_by_key;
 
 /// A typed map in a [`Cache`], for keys and values that implement serde's traits.
 ///
@@ -427,7 +428,7 @@ where
         if refused.is_empty() && failed.is_empty() {
             return Ok(applied);
         }
-        refused.sort_by_key(|(index, _)| *index);
+        sort_by_key(&mut refused, |(index, _)| *index);
         Err(CacheError::Batch { applied, refused, failed })
     }
 

@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::session::WriteVersions;
 use crate::cache::{CacheError, Epoch, PartitionId, Version};
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 /// The format version, written as the first byte. No other version is accepted.
 const FORMAT_VERSION: u8 = 1;
@@ -88,7 +88,7 @@ impl SessionToken {
 
     /// Encodes the token as bytes, which is more compact than the text form.
     pub fn encode(&self) -> Vec<u8> {
-        let mut lowest: BTreeMap<&Peer, u64> = BTreeMap::new();
+        let mut lowest: VecMap<&Peer, u64> = VecMap::new();
         for Version { epoch, .. } in self.versions.values().flatten() {
             let counter = lowest.entry(&epoch.primary).or_insert(epoch.counter);
             *counter = epoch.counter.min(*counter);

@@ -18,8 +18,6 @@
 //!   and the group is replaced without an operator once a crashed voter has restarted. No election falls into the
 //!   passage from three voters to one: a draining leader resigns before it.
 
-use std::collections::BTreeSet;
-
 use raft::eraftpb::ConfChange;
 
 use super::{Group, MAX_ELECTION_TICKS};
@@ -27,7 +25,8 @@ use crate::cache::consensus::message::{self, change_type};
 use crate::cache::consensus::raft_id;
 use crate::cache::consensus::state::{EntryPayload, Member, Role};
 use crate::cache::replica::Zones;
-use crate::types::Peer;
+use crate::types::sort::sort_by_key;
+use crate::types::{Peer, VecSet};
 
 /// A learner is promoted only if it is at most this many entries behind the commit index.
 const MAX_PROMOTION_LAG: u64 = 64;
@@ -84,8 +83,8 @@ impl Group {
     /// Takes the next membership step, if this node is the leader and no membership change is pending.
     pub(in crate::cache::consensus) fn manage_membership(
         &mut self,
-        members: &BTreeSet<Member>,
-        draining: &BTreeSet<Peer>,
+        members: &VecSet<Member>,
+        draining: &VecSet<Peer>,
         zones: &Zones,
         wanted: usize,
     ) {
@@ -144,8 +143,8 @@ impl Group {
     /// established, remove or demote a surplus or draining voter, or remove a learner that has left.
     fn next_membership_step(
         &self,
-        members: &BTreeSet<Member>,
-        draining: &BTreeSet<Peer>,
+        members: &VecSet<Member>,
+        draining: &VecSet<Peer>,
         zones: &Zones,
         wanted: usize,
     ) -> Option<EntryPayload> {
@@ -159,7 +158,7 @@ impl Group {
             return step(new, Role::Learner);
         }
         let mut voters: Vec<&Member> = self.voters().collect();
-        voters.sort_by_key(|voter| raft_id(voter));
+        sort_by_key(&mut voters, |voter| raft_id(voter));
         let learners = || log.conf().learners.iter().filter_map(|id| log.state.members.get(id));
         let live = |member: &&Member| members.contains(*member);
         let drains = |member: &Member| established && draining.contains(&member.peer);

@@ -5,8 +5,6 @@
 //!
 //! The group decides configs only once it is established.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use raft::eraftpb::{ConfChange, Entry, EntryType, Message};
 use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -17,7 +15,7 @@ use super::raft_id;
 use super::recovery::Inheritance;
 use super::state::{Change, EntryPayload, Member, Role, State};
 use crate::cache::partition::PartitionId;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 
 mod membership;
 
@@ -44,7 +42,7 @@ pub(super) struct Group {
     seed: u64,
     raw: RawNode<Log>,
     /// Recent senders by Raft ID, for replying to members that the log has not introduced yet.
-    senders: BTreeMap<u64, Member>,
+    senders: VecMap<u64, Member>,
     probe: Option<Probe>,
     /// The remaining ticks during which this node, having resigned as leader, does not campaign.
     abstain_ticks: usize,
@@ -64,7 +62,7 @@ impl std::fmt::Debug for Group {
 pub(super) struct Progress {
     pub(super) messages: Vec<(Peer, RaftMessage)>,
     /// The partitions for which an applied entry has decided a new config: epoch, primary and owners.
-    pub(super) decided: BTreeSet<PartitionId>,
+    pub(super) decided: VecSet<PartitionId>,
     /// The changes in the applied entries that took no effect.
     pub(super) refused: Vec<Change>,
     /// True if a snapshot was installed, so that any config may have changed.
@@ -124,7 +122,7 @@ impl Group {
             me: me.clone(),
             seed,
             raw,
-            senders: BTreeMap::new(),
+            senders: VecMap::new(),
             probe: None,
             abstain_ticks: 0,
             silent_ticks: 0,
@@ -175,7 +173,7 @@ impl Group {
             _ => None,
         });
         let applied = self.state().members.values().map(|member| member.peer.clone());
-        applied.chain(added).collect::<BTreeSet<_>>().into_iter().collect()
+        applied.chain(added).collect::<VecSet<_>>().into_iter().collect()
     }
 
     pub(super) fn leader(&self) -> Option<&Member> {

@@ -38,7 +38,7 @@
 //! Two primaries can never both commit, so nothing is merged after a split. A side that lacks an owner, and
 //! cannot get a new config decided, commits nothing.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::lease::Leases;
@@ -50,7 +50,7 @@ use crate::cache::replica::{
 };
 use crate::cache::store::Store;
 use crate::cache::version::{Epoch, Version};
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 
 mod data;
 mod follower;
@@ -103,7 +103,7 @@ pub(crate) struct StrongReplica {
     follow: Option<FollowerState>,
     /// Each peer's last `Open`, if it was refused. It is valid after all if the group confirms it, or if this node's
     /// config belongs to a group that has been replaced.
-    refused_opens: BTreeMap<Peer, RefusedOpen>,
+    refused_opens: VecMap<Peer, RefusedOpen>,
     /// The config with which this node has proposed to create or restart the partition.
     creation: Option<Decided>,
     /// When this node first saw the primary missing from its view.
@@ -138,7 +138,7 @@ impl StrongReplica {
             data_born: 0,
             lead: None,
             follow: None,
-            refused_opens: BTreeMap::new(),
+            refused_opens: VecMap::new(),
             creation: None,
             gone_since: None,
             awaited_since: None,

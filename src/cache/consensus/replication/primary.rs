@@ -10,7 +10,7 @@
 //! * The primary stops serving before it proposes a hand-over, because the proposal may be decided at any
 //!   time afterwards.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::cache::replica::{
 use crate::cache::store::Write;
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 
 /// The limit on logged but uncommitted writes, in bytes. Further writes stay queued.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -120,12 +120,12 @@ pub(super) struct PrimaryState {
     first_seq: u64,
     /// True once that entry is committed.
     effective: bool,
-    pub(super) streams: BTreeMap<Peer, Stream>,
+    pub(super) streams: VecMap<Peer, Stream>,
     queue: Queue,
     running: VecDeque<UncommittedWrite>,
     /// The nodes proposed as owners since the last config. The group may already have decided them, so
     /// commits and reads must include them.
-    proposed_owners: BTreeSet<Peer>,
+    proposed_owners: VecSet<Peer>,
     /// True while a hand-over drains the log. Queued writes are not started.
     draining_log: bool,
     /// True once a hand-over has been proposed. The successor may already be the primary.
@@ -198,10 +198,10 @@ impl StrongReplica {
         self.lead = Some(Box::new(PrimaryState {
             first_seq,
             effective: ctx.base.rules.breaks(Mutation::ServeBeforeAll),
-            streams: BTreeMap::new(),
+            streams: VecMap::new(),
             queue: Queue::default(),
             running: VecDeque::new(),
-            proposed_owners: BTreeSet::new(),
+            proposed_owners: VecSet::new(),
             draining_log: false,
             hand_over_proposed: false,
         }));
@@ -310,7 +310,7 @@ impl StrongReplica {
         let (Some(config), Some(lead)) = (&self.config, &mut self.lead) else { return };
         let up = &ctx.base.members.up;
         let learners = if lead.effective { self.wanted.as_slice() } else { &[] };
-        let desired: BTreeSet<&Peer> = config
+        let desired: VecSet<&Peer> = config
             .owners
             .iter()
             .chain(&lead.proposed_owners)

@@ -4,12 +4,10 @@
 //! wants a restart asks every peer, and then asks the one with the best copy to propose the restart. It repeats its
 //! requests until the config changes. A silent peer delays the restart until it leaves the view.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use crate::cache::replica::Context;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 
 /// The last logged write of a complete copy. As in Raft, the later epoch is more advanced, and then the longer log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -31,7 +29,7 @@ pub(crate) enum SearchMessage {
 /// The peers' answers so far.
 #[derive(Debug, Default)]
 pub(super) struct Search {
-    answers: BTreeMap<Peer, Option<LogEnd>>,
+    answers: VecMap<Peer, Option<LogEnd>>,
 }
 
 impl Search {
@@ -56,6 +54,6 @@ impl Search {
 
 /// Returns the peers that can answer. One that has just connected counts before it is in the view.
 fn searched_peers<'a>(ctx: Context<'a>) -> impl Iterator<Item = &'a Peer> {
-    let peers = ctx.members.live.union(&ctx.members.up);
-    peers.filter(move |peer| *peer != ctx.me && !ctx.members.unsearchable.contains(peer))
+    let peers: VecSet<&Peer> = ctx.members.live.iter().chain(&ctx.members.up).collect();
+    peers.into_iter().filter(move |peer| *peer != ctx.me && !ctx.members.unsearchable.contains(peer))
 }

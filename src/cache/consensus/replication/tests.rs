@@ -15,6 +15,7 @@ use crate::cache::store::{SnapshotHeader, Write};
 use crate::cache::tests::network::{Adapter, Network};
 use crate::cache::version::MAX_LINEAGE;
 use crate::transport::Lane;
+use crate::types::VecSet;
 use crate::types::{Incarnation, NodeId};
 use crate::{pattern, record};
 
@@ -81,7 +82,7 @@ impl Net {
         let mut group = Consensus::new(member(0), 1, 1, 7, now);
         group.handle_members(&BTreeSet::from([member(0)]), true, now);
         let config = config.write_mode(WriteMode::Strong).replicas(owners);
-        let all: BTreeSet<Peer> = (0..count).map(peer).collect();
+        let all: VecSet<Peer> = (0..count).map(peer).collect();
         let view =
             Participants { live: all.clone(), up: all.clone(), complete: true, ..Participants::default() };
         let members = all.iter().map(|me| (me.clone(), view.clone())).collect();
@@ -195,7 +196,7 @@ impl Net {
 
     /// Sets the view and the links of `node` to `others`, which must include `node` itself.
     fn set_view(&mut self, node: usize, others: &[usize]) {
-        let seen: BTreeSet<Peer> = others.iter().copied().map(peer).collect();
+        let seen: VecSet<Peer> = others.iter().copied().map(peer).collect();
         let members = self.members.get_mut(&peer(node)).unwrap();
         let before = std::mem::replace(&mut members.live, seen.clone());
         members.up.clone_from(&seen);

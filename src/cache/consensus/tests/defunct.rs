@@ -16,7 +16,7 @@ fn working_group() -> (Vec<Consensus>, Duration) {
 fn restart_others(machine: &mut Consensus, outdated: Vec<NodeId>, now: Duration) {
     let next = |node| if member(node, 1) == machine.me { member(node, 1) } else { member(node, 2) };
     let members = (0..3).map(next).collect();
-    machine.set_evidence(Some(BTreeSet::new()), Some(outdated));
+    machine.set_evidence(Some(VecSet::new()), Some(outdated));
     machine.handle_members(&members, true, now);
 }
 

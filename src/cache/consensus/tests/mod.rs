@@ -2,6 +2,8 @@
 //! messages and corrupt input. Every run checks that at most one group is established and that each epoch
 //! counter has one config.
 
+use std::collections::BTreeMap;
+
 use super::*;
 use crate::cache::tests::network::{Adapter, Network};
 use crate::cache::version::Epoch;
@@ -104,7 +106,7 @@ impl Cluster {
             let members: BTreeSet<_> = side.iter().map(|me| self.nodes[me].me.clone()).collect();
             for me in &side {
                 self.with(me, |machine, now| {
-                    let before = machine.members.clone();
+                    let before: BTreeSet<_> = machine.members.iter().cloned().collect();
                     before.difference(&members).for_each(|gone| machine.handle_peer_down(&gone.peer, now));
                     machine.handle_members(&members, true, now);
                     members.difference(&before).for_each(|new| machine.handle_peer_up(&new.peer, now));
@@ -244,7 +246,7 @@ fn a_learner_is_drained_once_the_leader_knows_and_is_then_never_promoted() {
     let learner = (0..4).find(|node| !voters.contains(&member(*node, 1))).unwrap();
     let leader = (0..4).find(|node| cluster.machine(*node).is_leader()).unwrap();
     let (machine, index) = (cluster.machine(learner), cluster.machine(leader).heard());
-    let confirmed = |node, index| BTreeMap::from([(peer(node, 1), index)]);
+    let confirmed = |node, index| VecMap::from([(peer(node, 1), index)]);
     let follower = (0..4).find(|node| ![leader, learner].contains(node)).unwrap();
     assert!(machine.needs_me(&confirmed(follower, index)), "only the leader promotes");
     assert!(machine.needs_me(&confirmed(leader, index + 1)), "the missing entry may be the promotion");

@@ -7,7 +7,6 @@ mod calls;
 mod memory;
 mod timer;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -37,7 +36,7 @@ use crate::cache::{
 use crate::driver::Driver;
 use crate::driver::introduction::Introduction;
 use crate::runtime::sync::{Mutex, MutexGuard};
-use crate::types::Peer;
+use crate::types::{Peer, VecMap};
 use crate::wire::{self, CacheHead};
 pub(crate) use calls::Started;
 use calls::{CallCounter, Waiter};
@@ -90,7 +89,7 @@ struct ShardCell {
 struct ShardState {
     node: CacheNode,
     /// The send queues of the peers that this shard knows to be up.
-    links: BTreeMap<Peer, Arc<Outbound>>,
+    links: VecMap<Peer, Arc<Outbound>>,
     waiters: IdMap<Waiter>,
     /// The number of reads answered without waiting. It needs no atomic, because those reads hold the lock
     /// anyway.
@@ -243,7 +242,7 @@ impl HostedCache {
             let node = node.within(budget.clone(), max_message);
             let state = ShardState {
                 node,
-                links: BTreeMap::new(),
+                links: VecMap::new(),
                 waiters: IdMap::default(),
                 immediate_reads: 0,
                 closed: false,
@@ -337,7 +336,7 @@ impl HostedCache {
 impl HostedCache {
     /// Gives a new cache the connected peers and then the current view. The peers come first, so that the cache
     /// waits for one that is connected but not yet in the view. The caller carries out the effects.
-    pub(super) fn open(&self, driver: &Driver, links: &BTreeMap<Peer, Arc<Outbound>>) -> Effects {
+    pub(super) fn open(&self, driver: &Driver, links: &VecMap<Peer, Arc<Outbound>>) -> Effects {
         let mut effects = Effects::default();
         for cell in self.cells() {
             self.step(driver, cell, &mut effects, |state| {
@@ -627,7 +626,7 @@ impl HostedCache {
     }
 
     /// Returns whether each partition is complete, degraded or unavailable, for the metrics and the dashboard.
-    pub(crate) fn availability(&self, driver: &Driver) -> BTreeMap<PartitionId, Availability> {
+    pub(crate) fn availability(&self, driver: &Driver) -> VecMap<PartitionId, Availability> {
         let suspect = driver.suspects();
         self.inspect_all(|node| node.availability(&suspect)).into_iter().flatten().collect()
     }

@@ -21,7 +21,7 @@
 //!   the shared one expires.
 //! * Between inputs, an operation is in the per-partition waiting index exactly if its state is `Waiting`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ use crate::cache::operation::{Command, Options, Outcome, Reply, WriteCommand, Wr
 use crate::cache::partition::PartitionId;
 use crate::cache::version::{Epoch, Version};
 use crate::runtime::timing::earliest;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 
 /// The most time that is reserved for a response to travel back before the origin's deadline. The reserve is
 /// an eighth of the remaining time, up to this limit.
@@ -297,7 +297,7 @@ pub(super) struct PendingTable {
     shared: Option<SharedTimer>,
     /// The `Waiting` operations of each partition. A new operation is added only after its first attempt,
     /// which usually moves it to another state.
-    waiting: BTreeMap<PartitionId, BTreeSet<u64>>,
+    waiting: VecMap<PartitionId, BTreeSet<u64>>,
 }
 
 impl PendingTable {
@@ -365,7 +365,7 @@ impl PendingTable {
     }
 
     /// Removes an operation from the waiting index, if it is listed there.
-    fn unlist(waiting: &mut BTreeMap<PartitionId, BTreeSet<u64>>, id: u64, pending: &mut Pending) {
+    fn unlist(waiting: &mut VecMap<PartitionId, BTreeSet<u64>>, id: u64, pending: &mut Pending) {
         if !std::mem::take(&mut pending.listed) {
             return;
         }
@@ -421,8 +421,8 @@ impl PendingTable {
     }
 
     /// Returns the peers that have been sent a request but are not in `live`.
-    pub(super) fn departed_targets(&self, live: &BTreeSet<Peer>) -> BTreeSet<Peer> {
-        let mut gone = BTreeSet::new();
+    pub(super) fn departed_targets(&self, live: &VecSet<Peer>) -> VecSet<Peer> {
+        let mut gone = VecSet::new();
         for (_, pending) in self.all.iter() {
             match &pending.state {
                 State::Waiting | State::AtReplica => {}

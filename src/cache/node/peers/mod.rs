@@ -16,14 +16,13 @@
 //! * Replication messages carry a session number derived from both sides' opening numbers (`life` on the wire), so
 //!   messages from or to an earlier opening are ignored, even within one incarnation.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::cache::config::{CacheConfig, CacheTerms};
 use crate::cache::error::CacheError;
 use crate::cache::replica::Zones;
 use crate::config::Zone;
-use crate::types::Peer;
+use crate::types::{Peer, VecMap, VecSet};
 use crate::wire::capabilities::{Capabilities, Capability};
 
 use super::message::CacheMessage;
@@ -147,12 +146,12 @@ pub(super) struct Peers {
     shards: u32,
     draining: bool,
     settled: bool,
-    view: BTreeSet<Peer>,
-    known: BTreeMap<Peer, PeerState>,
+    view: VecSet<Peer>,
+    known: VecMap<Peer, PeerState>,
     /// The capabilities that all nodes in the view are known to have, so that a write need not check each node.
     common: Capabilities,
     /// The joining nodes whose links failed, each with the end of its [`LINGER`] period.
-    lingering: BTreeMap<Peer, Duration>,
+    lingering: VecMap<Peer, Duration>,
     /// Some peer has announced matching options since the cache was opened.
     met_participant: bool,
     /// Some peer has announced conflicting options since the cache was opened.
@@ -173,10 +172,10 @@ impl Peers {
             shards,
             draining: false,
             settled: false,
-            view: BTreeSet::new(),
-            known: BTreeMap::new(),
+            view: VecSet::new(),
+            known: VecMap::new(),
             common: Capabilities::current(),
-            lingering: BTreeMap::new(),
+            lingering: VecMap::new(),
             new_format: false,
             met_old_release: false,
             met_participant: false,
@@ -184,7 +183,7 @@ impl Peers {
         }
     }
 
-    pub(super) fn view(&self) -> &BTreeSet<Peer> {
+    pub(super) fn view(&self) -> &VecSet<Peer> {
         &self.view
     }
 
@@ -245,7 +244,7 @@ impl Peers {
         self.met_mismatch
     }
 
-    pub(super) fn draining_participants(&self) -> BTreeSet<Peer> {
+    pub(super) fn draining_participants(&self) -> VecSet<Peer> {
         let is_draining =
             |known: &PeerState| matches!(known.announced, Announcement::Open { draining: true, .. });
         let others = self.known.iter().filter(|(_, known)| is_draining(known)).map(|(peer, _)| peer);
@@ -267,7 +266,7 @@ impl Peers {
     }
 
     /// Returns the zones of the `participants`, or none if the release of one of them ignores zones.
-    pub(super) fn zones(&self, participants: &BTreeSet<Peer>) -> Zones {
+    pub(super) fn zones(&self, participants: &VecSet<Peer>) -> Zones {
         if !self.support(Capability::Zones).lacking.is_empty() {
             return Zones::default();
         }
@@ -403,7 +402,7 @@ impl Peers {
 impl Peers {
     /// Records a new view. Returns `true` if the view or its `settled` flag changed.
     pub(super) fn handle_view(&mut self, members: &[Peer], settled: bool) -> bool {
-        let view: BTreeSet<Peer> = members.iter().cloned().collect();
+        let view: VecSet<Peer> = members.iter().cloned().collect();
         if view == self.view && settled == self.settled {
             return false;
         }
@@ -417,7 +416,7 @@ impl Peers {
     }
 
     /// Records which peers belong to another cluster.
-    pub(super) fn handle_rivals(&mut self, rivals: &BTreeSet<Peer>) {
+    pub(super) fn handle_rivals(&mut self, rivals: &VecSet<Peer>) {
         for (peer, known) in &mut self.known {
             known.is_rival = rivals.contains(peer);
         }

@@ -6,7 +6,6 @@
 //! * `keeps_both` is true if every node runs a release that merges in this way. Release 0.1.1 discards the losing
 //!   side's messages instead, so the data that only a merge needs is not written while such a node takes part.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +19,7 @@ use super::{
 };
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::term::Term;
+use crate::types::VecMap;
 
 /// The messages that one command adds to a log. They must fit in the retention limits.
 pub(super) struct Tail {
@@ -99,7 +99,7 @@ impl Planner<'_> {
             last => {
                 let mut done = match moved {
                     Some(moved) if has_moved => moved.marks,
-                    Some(_) | None => BTreeMap::new(),
+                    Some(_) | None => VecMap::new(),
                 };
                 done.retain(|_, mark| head.covers(*mark));
                 let result = self.extend(&mut head, append, done, &mut obsolete);
@@ -121,7 +121,7 @@ impl Planner<'_> {
         &mut self,
         head: &mut Head,
         append: &Append,
-        mut duplicates: BTreeMap<usize, Mark>,
+        mut duplicates: VecMap<usize, Mark>,
         obsolete: &mut Vec<Term>,
     ) -> Appended {
         let writer = self.command.writer;
@@ -130,7 +130,7 @@ impl Planner<'_> {
         // The messages, the writer's record and the head.
         self.writes.reserve_exact(append.messages.len() + 2);
         let mut tail = self.open_tail(head, retention);
-        let mut keys = BTreeMap::new();
+        let mut keys = VecMap::new();
         for (index, (key, payload)) in append.messages.iter().enumerate() {
             let known = |key| keys.get(key).copied().or_else(|| self.original(key, head));
             if let Some(original) = duplicates.get(&index).copied().or_else(|| key.as_ref().and_then(known)) {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::archive::Archive;
 use super::{Edits, Extent, Mark, Trailer};
 use crate::cache::version::Epoch;
+use crate::types::sort::sort_by;
 
 /// The most epochs that a head remembers outside its extent.
 const MAX_ABSORBED: usize = 32;
@@ -171,7 +172,7 @@ impl Head {
         let in_majority =
             |head: &Head| !(keeps_both && head.split.0.as_ref().is_some_and(|split| split.in_minority));
         let rank = |head: &Head| (clear_age(head).map(Reverse), in_majority(head), head.nodes);
-        heads.sort_by(|a, b| (rank(a), &a.written_in).cmp(&(rank(b), &b.written_in)));
+        sort_by(heads, |a, b| (rank(a), &a.written_in).cmp(&(rank(b), &b.written_in)));
         let mut winner = heads.pop()?;
         // A side that has appended nothing of its own loses nothing by following the other.
         let continues =

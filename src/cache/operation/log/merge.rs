@@ -18,7 +18,6 @@
 //! * **Deadlines do not decrease along a log.** A moved message keeps its own, unless the message before it
 //!   has a later one. Otherwise it would leave a hole that hides retained messages from a reader.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -33,6 +32,7 @@ use super::{
 };
 use crate::cache::store::{self, Loser, Write};
 use crate::cache::term::{Record, Term};
+use crate::types::VecMap;
 
 /// The most offsets and payload bytes in one step, unless it has only one message.
 const STEP_LEN: u64 = 1024;
@@ -342,16 +342,12 @@ impl Planner<'_> {
     /// Records where the messages of each writer's last append are. The writer may still be repeating it, and the
     /// stored result of that append may have the marks of the losing side.
     fn record_appends(&mut self, known: &Known) {
-        let mut last = BTreeMap::<u64, Moved>::new();
+        let mut last = VecMap::<u64, Moved>::new();
         for (&(writer, number, index), mark) in known.marks.iter().rev() {
-            let moved = match last.entry(writer) {
-                Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => {
-                    let stored =
-                        self.get(&Slot::Moved(writer)).filter(|stored: &Moved| stored.number >= number);
-                    entry.insert(stored.unwrap_or(Moved { number, marks: BTreeMap::new() }))
-                }
-            };
+            let moved = last.entry(writer).or_insert_with(|| {
+                let stored = self.get(&Slot::Moved(writer)).filter(|stored: &Moved| stored.number >= number);
+                stored.unwrap_or(Moved { number, marks: VecMap::new() })
+            });
             if moved.number == number {
                 moved.marks.insert(index, *mark);
             }

@@ -62,7 +62,6 @@ mod recovered;
 mod rules;
 mod trailer;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -82,6 +81,7 @@ use crate::cache::term::{Record, ScratchBuffer, Term, TermError, write_postcard}
 use crate::cache::version::Epoch;
 #[cfg(feature = "history")]
 use crate::cache::version::Version;
+use crate::types::VecMap;
 
 use append::Tail;
 pub(crate) use edit::Edits;
@@ -200,7 +200,7 @@ pub(crate) struct Appended {
     /// The end of the log afterwards.
     pub(crate) end: Mark,
     /// By index, the messages whose idempotency key was known, with the mark of the original.
-    pub(crate) duplicates: BTreeMap<usize, Mark>,
+    pub(crate) duplicates: VecMap<usize, Mark>,
 }
 
 /// The numbers of messages from the losing side of a split that a command has appended again, or has dropped.
@@ -261,7 +261,7 @@ struct Provenance {
 #[derive(Serialize, Deserialize)]
 struct Moved {
     number: u64,
-    marks: BTreeMap<usize, Mark>,
+    marks: VecMap<usize, Mark>,
 }
 
 /// The heads of one log.

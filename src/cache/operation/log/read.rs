@@ -1,12 +1,11 @@
 //! Reading a page of a log.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{BATCH_BYTES, BATCH_LEN, Edits, Extent, HEAD_TTL, Mark, Planner, Slot, Trailer};
 use crate::cache::error::CacheError;
+use crate::types::VecMap;
 
 /// The result of a read.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -25,7 +24,7 @@ pub(crate) struct LogPage {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Extras {
     /// By offset, the first mark of each message that a merge has appended again.
-    pub(super) formers: BTreeMap<u64, Mark>,
+    pub(super) formers: VecMap<u64, Mark>,
     pub(super) edits: Trailer<Edits>,
 }
 
@@ -77,7 +76,7 @@ impl Planner<'_> {
         let from = from.min(extent.end().next());
         let start = self.skip_missing(&extent, from.max(extent.first));
         let mut payloads = Vec::new();
-        let mut formers = BTreeMap::new();
+        let mut formers = VecMap::new();
         let mut bytes = 0;
         let mut count = 0;
         for offset in (start..=extent.last).take(BATCH_LEN) {

@@ -32,7 +32,7 @@ enum Input {
     Message(Box<ReplicaMessage>),
     /// A new view, which a node receives from itself.
     View {
-        live: BTreeSet<Peer>,
+        live: VecSet<Peer>,
         wanted: Vec<Peer>,
         complete: bool,
     },
@@ -43,7 +43,7 @@ type Net = Network<Replicas>;
 struct Replicas {
     config: CacheConfig,
     rules: Rules,
-    draining: BTreeSet<Peer>,
+    draining: VecSet<Peer>,
     /// The writes issued, by ticket: the key, and true for a put or false for a delete.
     issued: BTreeMap<u64, (i64, bool)>,
     answers: BTreeMap<u64, Result<Reply, CacheError>>,
@@ -123,7 +123,7 @@ impl Net {
     }
 
     fn start(&mut self, me: Peer) {
-        let members = Participants { live: BTreeSet::from([me.clone()]), ..Participants::default() };
+        let members = Participants { live: VecSet::from([me.clone()]), ..Participants::default() };
         let (config, now, rules, budget) = (&self.config, self.now, self.rules, &self.budget);
         let ctx =
             Context { me: &me, config, kind: CacheKind::Records, now, members: &members, rules, budget };
@@ -179,7 +179,7 @@ impl Net {
         self.with(me, |replica, ctx| replica.handle_members(wanted, ctx));
     }
 
-    fn wanted(&self, live: &BTreeSet<Peer>) -> Vec<Peer> {
+    fn wanted(&self, live: &VecSet<Peer>) -> Vec<Peer> {
         let mut ring: Vec<Peer> =
             live.iter().filter(|peer| !self.draining.contains(*peer)).cloned().collect();
         ring.sort_by_key(|peer| crate::key_hash(peer.node.as_bytes()));
@@ -189,13 +189,13 @@ impl Net {
 
     /// Connects `peers` to each other, disconnects them from all other nodes, and queues their new views.
     fn group(&mut self, peers: &[Peer]) {
-        let live: BTreeSet<Peer> = peers.iter().cloned().collect();
+        let live: VecSet<Peer> = peers.iter().cloned().collect();
         self.connect(peers);
         self.queue_view(&live, &self.wanted(&live), false);
     }
 
     /// Queues a view for each of its members, in place of any view that they have not received yet.
-    fn queue_view(&mut self, live: &BTreeSet<Peer>, wanted: &[Peer], complete: bool) {
+    fn queue_view(&mut self, live: &VecSet<Peer>, wanted: &[Peer], complete: bool) {
         for me in live {
             self.queues.remove(&view_route(me));
             let view = Input::View { live: live.clone(), wanted: wanted.to_vec(), complete };
@@ -327,7 +327,7 @@ impl Net {
     /// Asserts that every acknowledged write took effect or was reported as a conflict. Assumes that each key
     /// is put once and deleted at most once.
     fn check(&self) {
-        let asked_delete: BTreeSet<i64> =
+        let asked_delete: VecSet<i64> =
             self.issued.values().filter(|(_, put)| !put).map(|(key, _)| *key).collect();
         for (ticket, (key, put)) in &self.issued {
             let lost = self.losers.iter().any(|loser| loser.key == Some(Term::from(*key)));

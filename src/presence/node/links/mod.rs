@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::message::{Batch, Message, Question, Rank, peer_len};
 use super::{Effect, Mutation, Settings};
-use crate::types::{Group, NodeId, Peer};
+use crate::types::{Group, NodeId, Peer, VecMap};
 
 /// The hash of a peer's name and incarnation. It is part of the wire format.
 pub(crate) type LinkId = u64;
@@ -111,14 +111,14 @@ impl Link {
 #[derive(Debug)]
 pub(super) struct Links {
     pub(super) settings: Settings,
-    pub(super) all: BTreeMap<LinkId, Link>,
+    pub(super) all: VecMap<LinkId, Link>,
     pub(super) placement: Placement,
     pub(super) effects: Vec<Effect>,
     pub(super) me: LinkId,
     /// Grows whenever the placement, a peer's promise or a rank changes.
     pub(super) epoch: u64,
     /// The nodes that have a stream of group events.
-    pub(super) listeners: BTreeMap<LinkId, Rank>,
+    pub(super) listeners: VecMap<LinkId, Rank>,
     pub(super) now: Duration,
     /// The next deadline of each replica that has one.
     pub(super) timers: BTreeSet<(Duration, Group)>,
@@ -132,12 +132,12 @@ impl Links {
     pub(super) fn new(me: Peer, settings: Settings) -> Self {
         let mut links = Self {
             settings,
-            all: BTreeMap::new(),
+            all: VecMap::new(),
             placement: 0,
             effects: Vec::new(),
             me: link_id(&me),
             epoch: 0,
-            listeners: BTreeMap::new(),
+            listeners: VecMap::new(),
             now: Duration::ZERO,
             timers: BTreeSet::new(),
             active: false,

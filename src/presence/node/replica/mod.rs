@@ -20,7 +20,8 @@ use super::log::Log;
 use super::message::{Answer, Lookup, Message};
 use super::{Effect, Mutation, Removal};
 use crate::presence::types::{Count, Entry, PresenceEvent, Record, Snapshot};
-use crate::types::{Group, NodeId, Peer};
+use crate::types::sort::{sort, sort_by};
+use crate::types::{Group, NodeId, Peer, VecMap, VecSet};
 
 /// The subscription to one owner.
 #[derive(Debug)]
@@ -57,7 +58,7 @@ struct Reader {
     /// The position in the log, or `None` before the first snapshot.
     position: Option<u64>,
     /// The nodes that did not confirm this watcher's round.
-    missing: BTreeSet<NodeId>,
+    missing: VecSet<NodeId>,
     /// Selects one of `views`, unless it is zero.
     delay: Duration,
 }
@@ -75,12 +76,12 @@ pub(super) struct Replica {
     round: u64,
     looked_up: u64,
     /// The peers that had not promised this node's placement when an unanswered round started.
-    unpromised: BTreeSet<LinkId>,
+    unpromised: VecSet<LinkId>,
     /// The number of messages that carried an owner's first entries, except the last of each owner.
     pub(super) load_progress: u64,
     log: Log,
     /// The views of the watchers that have a leave delay, by delay.
-    pub(super) views: BTreeMap<Duration, Box<DelayedView>>,
+    pub(super) views: VecMap<Duration, Box<DelayedView>>,
     /// This replica's deadline in `Links::timers`.
     timer: Option<Duration>,
     readers: BTreeMap<u64, Box<Reader>>,
@@ -101,10 +102,10 @@ impl Replica {
             round: first_round,
             // Answers to the lookups of an earlier replica have lower numbers.
             looked_up: first_round - 1,
-            unpromised: BTreeSet::new(),
+            unpromised: VecSet::new(),
             load_progress: 0,
             log: Log::default(),
-            views: BTreeMap::new(),
+            views: VecMap::new(),
             timer: None,
             readers: BTreeMap::new(),
             starting: BTreeSet::new(),
@@ -225,7 +226,7 @@ impl Replica {
         }
         reader.position = Some(log.open());
         let mut sources: Vec<&Source> = self.sources.values().collect();
-        sources.sort_by(|a, b| a.peer.cmp(&b.peer));
+        sort_by(&mut sources, |a, b| a.peer.cmp(&b.peer));
         let mut entries = Vec::with_capacity(self.entry_count());
         for Source { peer, entries: records, .. } in sources {
             entries.extend(records.iter().map(|(number, record)| Entry::new(peer, *number, record.clone())));
@@ -306,7 +307,7 @@ impl Replica {
             return;
         }
         let before = std::mem::replace(&mut self.owners, owners.to_vec());
-        self.owners.sort_unstable();
+        sort(&mut self.owners);
         for id in owners {
             self.reconcile(links, *id);
         }

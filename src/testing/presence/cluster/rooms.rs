@@ -448,9 +448,11 @@ impl Cluster {
             self.input(node, |node| node.unwatch(&group, watcher));
             let outdated = self.hosts[node].node.outdated();
             counted.retain(|name| !outdated.contains(name));
-            require(listed.iter().eq(&expected) && counted == expected, "unreached nodes named", || {
-                format!("n{node} names {listed:?} and {counted:?} instead of {expected:?}")
-            })?;
+            require(
+                listed.iter().eq(&expected) && counted.iter().eq(&expected),
+                "unreached nodes named",
+                || format!("n{node} names {listed:?} and {counted:?} instead of {expected:?}"),
+            )?;
         }
         Ok(())
     }

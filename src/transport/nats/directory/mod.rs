@@ -17,7 +17,6 @@
 //!                                ▲─────────────────── closed ──────────────────┘
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rand_xoshiro::SplitMix64;
@@ -28,7 +27,7 @@ use super::subject::InstanceId;
 use crate::runtime::timing::Backoff;
 use crate::transport::link::Time;
 use crate::transport::tick_timeout::TickTimeout;
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap, VecSet};
 
 /// The initial timeout for the reply to an `Open`. It doubles with each timeout, up to `link_timeout`,
 /// because the round trip may exceed any fixed value.
@@ -123,7 +122,7 @@ pub(super) struct Directory {
     epoch: u64,
     config: DirectoryConfig,
     rng: SplitMix64,
-    known: BTreeMap<InstanceId, RemoteInstance>,
+    known: VecMap<InstanceId, RemoteInstance>,
     /// False while the client is disconnected or the subscriptions receive nothing.
     pub(super) online: bool,
     lost_at: Time,
@@ -145,7 +144,7 @@ impl Directory {
             answer_wait: TickTimeout::new(now, config.window),
             config,
             rng: SplitMix64::seed_from_u64(seed),
-            known: BTreeMap::new(),
+            known: VecMap::new(),
             online: true,
             lost_at: now,
             next_beat: now,
@@ -350,7 +349,7 @@ impl Directory {
                 waits_for_link = true;
             }
         }
-        let nodes: BTreeSet<&NodeId> = self.known.values().map(|known| &known.node).collect();
+        let nodes: VecSet<&NodeId> = self.known.values().map(|known| &known.node).collect();
         let all_known = self.expected > 0 && nodes.len() >= self.expected;
         self.settled = (all_known || is_window_over) && !waits_for_link;
         self.settled

@@ -2,7 +2,6 @@
 
 mod traffic;
 
-use std::ops::Bound;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -305,7 +304,7 @@ impl NatsIo {
         });
         let mut last = self.writer.last_turn();
         loop {
-            let following = ready.range((Bound::Excluded(last), Bound::Unbounded)).next();
+            let following = ready.next_after(&last);
             let Some(&raw) = following.or(ready.first()) else { break };
             last = raw;
             if !self.write_turn(raw, now) {

@@ -11,7 +11,7 @@
 //! same name, the higher incarnation wins. A node that is wrongly declared down rejoins by incrementing its
 //! renewal count.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
@@ -27,7 +27,7 @@ use super::members::MemberState;
 use super::options::unusable;
 use super::{DiscoveryOptions, Time};
 use crate::config::input;
-use crate::types::{Incarnation, NodeId, Peer};
+use crate::types::{Incarnation, NodeId, Peer, VecSet};
 
 /// Maximum size of a gossip message. It must be the same on all nodes, because foca rejects longer ones.
 const MAX_PACKET: usize = 16 * 1024;
@@ -325,7 +325,7 @@ impl Gossip {
         if header.src.node != *from || unusable(header.src.address) {
             return Err(Ignored::Malformed);
         }
-        let mut known: BTreeSet<&NodeId> =
+        let mut known: VecSet<&NodeId> =
             self.foca.iter_membership_state().map(|member| &member.id().node).collect();
         let mut reported: Vec<Member<Identity>> = Vec::new();
         if let Some((count, mut rest)) = rest.split_first_chunk::<2>() {

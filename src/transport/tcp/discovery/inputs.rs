@@ -2,7 +2,6 @@
 //!
 //! After an input, `plan` starts the work that is due.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use super::nodes::LinkUpdate;
 use super::probes::ProbeSchedule;
 use super::sources::Answer;
 use super::{Address, AddressBook, MAX_REPORTED, Outcome, Time, exchange, is_found};
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecSet};
 
 /// A node that answered a dial must link within this time, or its address is dialled again.
 pub(super) const LINK_WITHIN: Duration = Duration::from_secs(10);
@@ -30,7 +29,7 @@ impl AddressBook {
         self.tick(now);
         let includes_own = answer.iter().any(|address| Address::from(*address).canonical() == self.advertise);
         let max_delay = self.max_delay();
-        let addresses: BTreeSet<Address> =
+        let addresses: VecSet<Address> =
             answer.iter().filter_map(|address| self.dialable(*address)).take(MAX_REPORTED).collect();
         if addresses.is_empty() {
             self.stats.failed_lookups += 1;

@@ -1,10 +1,9 @@
 //! Batches the changes of the local node's links, so that one notice to each peer carries many of them.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Address, Time};
-use crate::types::NodeId;
+use crate::types::{NodeId, VecMap};
 
 /// Link changes are batched for this long before they are sent to peers.
 const NOTICE_DELAY: Duration = Duration::from_millis(100);
@@ -12,7 +11,7 @@ const NOTICE_DELAY: Duration = Duration::from_millis(100);
 /// The latest change of each node's link since the last notice.
 #[derive(Debug, Default)]
 pub(super) struct LinkChanges {
-    changes: BTreeMap<NodeId, Option<Address>>,
+    changes: VecMap<NodeId, Option<Address>>,
     due: Option<Time>,
 }
 

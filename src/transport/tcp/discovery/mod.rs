@@ -66,13 +66,12 @@ mod sources;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecMap};
 pub(crate) use address::Address;
 use first_round::FirstRound;
 use gossip::Gossip;
@@ -202,7 +201,7 @@ struct Entry {
 
 /// Returns whether a seed's name that resolves to `address` needs no retry: the address leads to a node that is linked
 /// or about to link, or to the local node while that has peers.
-fn is_found(entries: &BTreeMap<Address, Entry>, nodes: &Nodes, address: &Address) -> bool {
+fn is_found(entries: &VecMap<Address, Entry>, nodes: &Nodes, address: &Address) -> bool {
     let Some(entry) = entries.get(address) else { return false };
     let is_held = entry.node.as_ref().is_some_and(|node| nodes.is_linked_or_pending(node));
     is_held || (entry.own && !nodes.is_alone())
@@ -218,13 +217,13 @@ pub(crate) struct AddressBook {
     now: Time,
     first_round: FirstRound,
     sources: Sources,
-    entries: BTreeMap<Address, Entry>,
+    entries: VecMap<Address, Entry>,
     probes: ProbeSchedule,
     nodes: Nodes,
     link_changes: LinkChanges,
     gossip: Option<Gossip>,
     /// The nodes that gossip considers alive or suspect. Each counts as one report of its address.
-    alive: BTreeMap<NodeId, Address>,
+    alive: VecMap<NodeId, Address>,
     outputs: Outputs,
     stats: DiscoveryStats,
 }
@@ -248,12 +247,12 @@ impl AddressBook {
             now: Time::ZERO,
             first_round: FirstRound::default(),
             sources: Sources::default(),
-            entries: BTreeMap::new(),
+            entries: VecMap::new(),
             probes: ProbeSchedule::default(),
             nodes: Nodes::default(),
             link_changes: LinkChanges::default(),
             gossip,
-            alive: BTreeMap::new(),
+            alive: VecMap::new(),
             outputs: Outputs::new(),
             stats: DiscoveryStats::default(),
         };
@@ -273,7 +272,7 @@ impl AddressBook {
     /// Returns all nodes that are known by name, ordered by name. A link takes precedence over gossip, and
     /// gossip over peer reports.
     pub(crate) fn members(&self) -> Vec<MemberInfo> {
-        let mut members: BTreeMap<&NodeId, MemberInfo> = BTreeMap::new();
+        let mut members: VecMap<&NodeId, MemberInfo> = VecMap::new();
         for (address, entry) in &self.entries {
             let Some(node) = &entry.node else { continue };
             let reported = entry.reports > 0;

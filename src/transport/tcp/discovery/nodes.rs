@@ -1,10 +1,8 @@
 //! The nodes that are linked or about to link, and the peers that each of them reports.
 
-use std::collections::BTreeMap;
-
 use super::exchange::Notice;
 use super::{Address, MAX_REPORTED, Time};
-use crate::types::NodeId;
+use crate::types::{NodeId, VecMap};
 
 /// A node that is linked, or that has answered a dial and is about to link.
 #[derive(Debug, Default)]
@@ -18,7 +16,7 @@ struct Node {
     /// Whether the node has sent its initial peer list.
     sent_peer_list: bool,
     /// The peers that the node currently reports.
-    reported: BTreeMap<NodeId, Address>,
+    reported: VecMap<NodeId, Address>,
 }
 
 /// The result of [`Nodes::handle_linked`].
@@ -34,7 +32,7 @@ pub(super) struct Unlinked {
     /// The time at which its link came up; `None` if it never did.
     pub(super) linked_at: Option<Time>,
     /// The peers that it reported last.
-    pub(super) reported: BTreeMap<NodeId, Address>,
+    pub(super) reported: VecMap<NodeId, Address>,
 }
 
 /// How one notice has changed a node's reports.
@@ -48,7 +46,7 @@ pub(super) struct ReportChanges {
 
 /// The nodes that need not be dialled, by name.
 #[derive(Debug, Default)]
-pub(super) struct Nodes(BTreeMap<NodeId, Node>);
+pub(super) struct Nodes(VecMap<NodeId, Node>);
 
 // Getters.
 impl Nodes {
@@ -89,7 +87,7 @@ impl Nodes {
     }
 
     #[cfg(test)]
-    pub(super) fn reported_by(&self, node: &NodeId) -> &BTreeMap<NodeId, Address> {
+    pub(super) fn reported_by(&self, node: &NodeId) -> &VecMap<NodeId, Address> {
         &self.0[node].reported
     }
 }

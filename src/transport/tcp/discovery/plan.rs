@@ -1,11 +1,10 @@
 //! Planning, which runs after every input: it starts the lookups, dials and probes that are due, expires addresses,
 //! ends the first round, and computes the next timeout.
 
-use std::collections::BTreeSet;
-
 use super::{Action, Address, AddressBook, Entry, Target, Time, is_found};
 use crate::runtime::timing::earliest;
-use crate::types::NodeId;
+use crate::types::sort::sort;
+use crate::types::{NodeId, VecSet};
 
 /// Maximum number of concurrent dials.
 pub(super) const MAX_DIALS: usize = 64;
@@ -56,7 +55,7 @@ impl AddressBook {
     /// Removes addresses that have had no source for `forget_after`. Returns the time of the next expiry.
     fn plan_forgetting(&mut self) -> Option<Time> {
         let mut next = None;
-        let has_source: BTreeSet<Address> = self
+        let has_source: VecSet<Address> = self
             .entries
             .iter()
             .filter(|(address, entry)| self.has_source(address, entry))
@@ -115,7 +114,7 @@ impl AddressBook {
         let dials = self.entries.values().filter(|entry| entry.dialling).count();
         let mut free_slots = MAX_DIALS.saturating_sub(dials);
         // a probe that hangs must not delay the redial of the node that last answered it
-        let mut busy: BTreeSet<NodeId> = self
+        let mut busy: VecSet<NodeId> = self
             .entries
             .values()
             .filter(|entry| entry.dialling && !entry.probing)
@@ -136,7 +135,7 @@ impl AddressBook {
                 next = earliest(next, Some(at));
             }
         }
-        due.sort_unstable();
+        sort(&mut due);
         for (_, address) in due {
             if free_slots == 0 {
                 break;

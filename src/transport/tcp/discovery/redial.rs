@@ -2,13 +2,12 @@
 //!
 //! A session that has lost its connection can resume only for a short time.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::DiscoveryOptions;
 use super::random::Random;
 use crate::runtime::timing::exponential;
-use crate::types::NodeId;
+use crate::types::{NodeId, VecSet};
 
 /// Chooses the waits. A node without a session is dialled with exponential backoff, and one whose session can still
 /// resume at a fixed short interval.
@@ -18,7 +17,7 @@ pub(super) struct Redial {
     cap: Duration,
     resume_interval: Duration,
     /// The nodes whose session has lost its connection and can still resume.
-    resuming: BTreeSet<NodeId>,
+    resuming: VecSet<NodeId>,
     random: Random,
 }
 
@@ -28,7 +27,7 @@ impl Redial {
             base: options.redial_base,
             cap: options.redial_cap,
             resume_interval,
-            resuming: BTreeSet::new(),
+            resuming: VecSet::new(),
             random,
         }
     }

@@ -3,12 +3,11 @@
 //! In peer exchange, each node reports its linked peers in notices: the full list when a link comes up, and changes
 //! afterwards. The address book counts the reports of each address, and keeps an address while it has any.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::exchange::{MAX_NOTICE_ENTRIES, MAX_TEXT_ENTRIES, Notice};
 use super::{Action, Address, AddressBook, Entry, MemberState, Time, exchange};
-use crate::types::NodeId;
+use crate::types::{NodeId, VecMap};
 
 impl AddressBook {
     /// Sends the full peer list to `node`.
@@ -148,7 +147,7 @@ impl AddressBook {
             .filter(|(node, _, state)| *state != MemberState::Down && **node != self.me.node)
             .filter_map(|(node, address, _)| Some((node.clone(), self.dialable(address)?)))
             .collect();
-        let mut alive = BTreeMap::new();
+        let mut alive = VecMap::new();
         for (node, address) in reported {
             if self.alive.get(&node) == Some(&address) || self.add_report(node.clone(), &address) {
                 alive.insert(node, address);

@@ -4,13 +4,13 @@
 //! that it is probed at a falling rate, in case it is a rotating record. Each `is_found` parameter tells whether one
 //! address leads to a node.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::outputs::Outputs;
 use super::redial::Redial;
 use super::{Action, Address, Time};
 use crate::runtime::timing::earliest;
+use crate::types::VecSet;
 
 /// Minimum interval between successful lookups of a DNS name.
 const MIN_DNS_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,7 +31,7 @@ struct Source {
     /// Whether the answer has changed while the previous one still led to a linked node, as with a rotating record.
     /// Such a name is probed indefinitely.
     shared: bool,
-    addresses: BTreeSet<Address>,
+    addresses: VecSet<Address>,
 }
 
 impl Source {
@@ -53,7 +53,7 @@ impl Source {
 /// The result of a lookup.
 pub(super) struct Answer {
     /// The addresses that can be dialled. Empty if the lookup failed.
-    pub(super) addresses: BTreeSet<Address>,
+    pub(super) addresses: VecSet<Address>,
     /// Whether the name also resolved to the advertised address.
     pub(super) includes_own: bool,
 }
