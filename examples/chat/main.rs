@@ -1,9 +1,9 @@
 //! A browser chat on a cluster that keeps working while nodes stop, crash and restart.
 //!
 //! ```sh
-//! cargo run --release --example chat             # three nodes; open the printed URLs
+//! cargo run --example chat                       # three nodes; open the printed URLs
+//! cargo run --example chat -- --help             # TCP, NATS, several processes and trace replay
 //! cargo run --release --example chat -- --check  # verifies deliveries, presence and history under faults
-//! cargo run --release --example chat -- --help   # TCP, NATS, several processes and trace replay
 //! ```
 //!
 //! [`server`] is the application, and the part to read first. [`check`] contains the clients that test it.

@@ -23,7 +23,7 @@
 //! An open page refreshes once a second. A refresh sends one small request to each peer, and all open pages on a
 //! node share it. Its cost grows with the nodes and the cache partitions, never with the groups.
 //!
-//! To see the page, run `cargo run --release --features dashboard --example chat` and open `/muster` on any node.
+//! To see the page, run `cargo run --features dashboard --example chat` and open `/muster` on any node.
 
 #[cfg(feature = "cache")]
 mod caches;

@@ -28,6 +28,10 @@
 //! * [`simulation`]: testing your server under faults.
 //! * [`dependencies`]: the Rust version, TLS providers and `protoc`.
 //! * [`internals`]: the source and the protocol, for contributors.
+#![cfg_attr(
+    feature = "cache",
+    doc = "* [`heals`]: which side of a split wins in each layer, for contributors."
+)]
 
 // Each page is also read as Markdown in the repository. It therefore writes its links by reference, and defines them at
 // its foot as relative paths. The definitions here come first, so rustdoc uses them instead. A link to an optional
@@ -112,6 +116,8 @@ pub mod failures {
     //! [concepts]: crate::guide::concepts
     //! [database]: crate::guide::actors#with-a-database
     //! [gaps]: crate::guide::inbox#gaps
+    #![cfg_attr(feature = "cache", doc = "[heals]: crate::guide::heals")]
+    //! [heals]: crate#cargo-features
     //! [history-splits]: crate::history#network-splits
     //! [owners]: crate::guide::owners
     //! [probes]: crate::guide::operations#probes
@@ -123,6 +129,29 @@ pub mod failures {
     //! [zones]: crate::guide::zones
     //!
     #![doc = include_str!("failures.md")]
+}
+
+#[cfg(feature = "cache")]
+pub mod heals {
+    //! [`Branch`]: ../../../src/muster_router/owners/branch.rs.html
+    //! [`EpochRank`]: ../../../src/muster_router/cache/replica/rank.rs.html
+    //! [`Term`]: ../../../src/muster_router/majority/term.rs.html
+    //! [`actors/directory.rs`]: ../../../src/muster_router/actors/directory.rs.html
+    //! [`actors/offers.rs`]: ../../../src/muster_router/actors/offers.rs.html
+    //! [`cache/node/foundings.rs`]: ../../../src/muster_router/cache/node/foundings.rs.html
+    //! [`cache/replica/follower.rs`]: ../../../src/muster_router/cache/replica/follower.rs.html
+    //! [`cache/replica/merge.rs`]: ../../../src/muster_router/cache/replica/merge.rs.html
+    //! [`cache/replica/split.rs`]: ../../../src/muster_router/cache/replica/split.rs.html
+    //! [`majority/cluster_age.rs`]: ../../../src/muster_router/majority/cluster_age.rs.html
+    //! [`majority/mod.rs`]: ../../../src/muster_router/majority/mod.rs.html
+    //! [`owners/table/choice.rs`]: ../../../src/muster_router/owners/table/choice.rs.html
+    //! [`owners/table/ranking.rs`]: ../../../src/muster_router/owners/table/ranking.rs.html
+    //! [failures]: crate::guide::failures#the-network-splits
+    //! [internals]: crate::guide::internals
+    //! [split]: crate::guide::internals#a-split-step-by-step
+    //! [vote]: crate::guide::internals#a-vote-step-by-step
+    //!
+    #![doc = include_str!("heals.md")]
 }
 
 #[cfg(feature = "history")]
@@ -182,6 +211,8 @@ pub mod internals {
     //! [`presence/node/mod.rs`]: ../../../src/muster_router/presence/node/mod.rs.html
     //! [`ring.rs`]: ../../../src/muster_router/ring.rs.html
     //! [concepts]: crate::guide::concepts
+    #![cfg_attr(feature = "cache", doc = "[heals]: crate::guide::heals")]
+    //! [heals]: crate#cargo-features
     //!
     #![doc = include_str!("internals.md")]
 }

@@ -285,6 +285,10 @@ impl Cluster {
 
     async fn join(&mut self, node: &'static str) -> Muster {
         let muster = self.builder(node).start().await.unwrap();
+        self.serve(node, muster)
+    }
+
+    fn serve(&mut self, node: &'static str, muster: Muster) -> Muster {
         let own_pool = || Arc::new(Semaphore::new(self.connections));
         let connections = self.shared_pool.clone().unwrap_or_else(own_pool);
         let pool = Pool { node, database: self.database.clone(), connections };

@@ -148,6 +148,44 @@ async fn the_states_of_the_older_cluster_win() {
     }
 }
 
+// The example in `guide/heals.md` of two clusters whose starts interleave.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_cache_and_actors_can_take_different_clusters_for_the_older() {
+    for a_serves_alone in [true, false] {
+        let mut cluster = Cluster::empty(ServiceConfig::new("documents"));
+        cluster.split(&["a", "b"], &["c", "d"]);
+        let mut started = Vec::new();
+        for name in ["a", "c", "d", "b"] {
+            let muster = cluster.builder(name).start().await.unwrap();
+            if name == "a" && a_serves_alone {
+                cluster.serve(name, muster);
+            } else {
+                started.push((name, muster));
+            }
+            sleep(20 * SECOND).await;
+        }
+        for (name, muster) in started {
+            cluster.serve(name, muster);
+        }
+        let mut caches = Vec::new();
+        for name in ["a", "b", "c", "d"] {
+            caches.push(crate::cluster::open(&cluster.node(name), &crate::cluster::config()).await);
+        }
+        sleep(20 * SECOND).await;
+        crate::cluster::fill(&caches[2], 60, "second").await;
+        crate::cluster::fill(&caches[0], 60, "first").await;
+        call_all(&cluster.node("a"), (0..KEYS).chain(0..KEYS), Command::Edit).await;
+        call_all(&cluster.node("c"), 0..KEYS, Command::Edit).await;
+        cluster.heal().await;
+
+        assert_eq!(crate::cluster::count_readable(&caches[0], 60, "second").await, 60);
+        // The first cluster's documents have two edits, and the second's have one.
+        let surviving_edits: Vec<u32> = cluster.edits(KEYS).await.into_keys().collect();
+        assert_eq!(surviving_edits, if a_serves_alone { &[2][..] } else { &[1, 2] });
+    }
+}
+
 // Catches: a node that has only been alone, and wins because it has started before the cluster.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
