@@ -282,7 +282,6 @@ pub mod config;
 pub mod consensus;
 pub(crate) mod driver;
 pub mod error;
-mod id_map;
 pub(crate) mod kind;
 #[doc(hidden)]
 pub mod node;

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 use super::member::{Member, Target};
 use crate::delivery::{Mailbox, SHARDS, shard_of};
+use crate::node::id_map::IdMap;
 use crate::runtime::sync::Mutex;
 use crate::types::Group;
 
@@ -43,11 +44,11 @@ struct Shard {
     joining: BTreeMap<u64, Member>,
     /// Dropped when the first join of that generation ends, which wakes the joins that want to share it.
     /// Separate from the slots, because that is rare.
-    deciding: BTreeMap<u64, watch::Sender<()>>,
+    deciding: IdMap<watch::Sender<()>>,
     /// The inboxes, by member number. They close with the scope, also if they are in no group.
     inboxes: BTreeMap<u64, Arc<dyn RegisteredInbox>>,
     /// The number of guards from `Muster::join_as` that each member has, by member number.
-    joined_as: BTreeMap<u64, usize>,
+    joined_as: BTreeMap<u64, u64>,
 }
 
 /// An inbox, as the registry and a removal need it.
@@ -120,7 +121,7 @@ impl Shard {
         let slot = entry.ok().map(|entry| entry.remove().0);
         self.joining.remove(&generation);
         self.trim(seed);
-        (slot, self.deciding.remove(&generation))
+        (slot, self.deciding.remove(generation))
     }
 }
 
@@ -255,8 +256,9 @@ impl Registry {
                     slot.guards = slot.guards.saturating_add(1);
                     return Begin::Shared(slot.member.generation());
                 }
-                let decided = shard.deciding.entry(slot.member.generation());
-                Begin::Wait(decided.or_insert_with(|| watch::channel(()).0).subscribe())
+                let decided =
+                    shard.deciding.get_or_insert_with(slot.member.generation(), || watch::Sender::new(()));
+                Begin::Wait(decided.subscribe())
             }
         }
     }
@@ -271,7 +273,7 @@ impl Registry {
             shard.remove(self.seed, hash, member)
         } else {
             shard.joining.remove(&member.generation());
-            (None, shard.deciding.remove(&member.generation()))
+            (None, shard.deciding.remove(member.generation()))
         };
         drop(shard);
         drop(removed);

@@ -72,6 +72,8 @@ pub(crate) mod group_list;
 pub(crate) mod hashing;
 mod heartbeats;
 mod held;
+#[cfg_attr(not(feature = "cache"), allow(dead_code, reason = "only caches use all methods"))]
+pub(crate) mod id_map;
 mod incoming;
 mod inputs;
 mod inspect;

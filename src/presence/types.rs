@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::types::sort::sort;
 use crate::types::{Group, NameError, NodeId, Peer};
 
 /// The maximum length of a presence key, in bytes.
@@ -142,7 +143,7 @@ impl Snapshot {
     /// Returns the distinct keys, sorted.
     pub fn keys(&self) -> Vec<&str> {
         let mut keys: Vec<&str> = self.entries.iter().map(Entry::key).collect();
-        keys.sort_unstable();
+        sort(&mut keys);
         keys.dedup();
         keys
     }

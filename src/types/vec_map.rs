@@ -1,11 +1,12 @@
 //! An ordered map in a sorted vector, for keys whose number is bounded: by the cluster's size, as for nodes, links and
-//! partitions, or by a small limit.
+//! partitions, or by a small limit. It also suits a large map that is collected once and then only read.
 //!
 //! It has the order, the methods and the encoding of a `BTreeMap`. A tree compiles to several times as much code for
 //! each pair of types, and the crate has about a hundred such pairs. But insertion and removal take linear time here,
 //! so use a tree wherever users or peers decide the number of entries.
 
 use std::borrow::Borrow;
+use std::cmp::Ordering;
 use std::fmt;
 use std::marker::PhantomData;
 
@@ -22,6 +23,22 @@ pub(super) fn release_spare<T>(items: &mut Vec<T>) {
     if items.capacity() > KEPT_CAPACITY && items.len() < items.capacity() / 4 {
         items.shrink_to(2 * items.len());
     }
+}
+
+/// Like `binary_search_by`, but stops at the first equal item, which saves a comparison of names in a small map.
+#[inline]
+pub(super) fn search_by<T>(items: &[T], compare: impl Fn(&T) -> Ordering) -> Result<usize, usize> {
+    let mut low = 0;
+    let mut high = items.len();
+    while low < high {
+        let middle = low + (high - low) / 2;
+        match compare(&items[middle]) {
+            Ordering::Less => low = middle + 1,
+            Ordering::Equal => return Ok(middle),
+            Ordering::Greater => high = middle,
+        }
+    }
+    Err(low)
 }
 
 /// See the [module documentation](self).
@@ -61,16 +78,16 @@ impl<K, V> VecMap<K, V> {
         IterMut(self.0.iter_mut())
     }
 
-    pub(crate) fn keys(&self) -> impl DoubleEndedIterator<Item = &K> + ExactSizeIterator + Clone {
-        self.0.iter().map(|(key, _)| key)
+    pub(crate) fn keys(&self) -> Keys<'_, K, V> {
+        Keys(self.0.iter())
     }
 
-    pub(crate) fn values(&self) -> impl DoubleEndedIterator<Item = &V> + ExactSizeIterator + Clone {
-        self.0.iter().map(|(_, value)| value)
+    pub(crate) fn values(&self) -> Values<'_, K, V> {
+        Values(self.0.iter())
     }
 
-    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
-        self.0.iter_mut().map(|(_, value)| value)
+    pub(crate) fn values_mut(&mut self) -> ValuesMut<'_, K, V> {
+        ValuesMut(self.0.iter_mut())
     }
 
     pub(crate) fn into_values(self) -> impl Iterator<Item = V> {
@@ -109,7 +126,7 @@ impl<K: Ord, V> VecMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        self.0.binary_search_by(|(other, _)| other.borrow().cmp(key))
+        search_by(&self.0, |(other, _)| other.borrow().cmp(key))
     }
 
     pub(crate) fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
@@ -215,21 +232,33 @@ impl<'a, K: Ord, V> Entry<'a, K, V> {
     }
 }
 
-/// The iterator of [`VecMap::iter`].
-pub(crate) struct Iter<'a, K, V>(std::slice::Iter<'a, (K, V)>);
+/// Defines an iterator that projects each entry. It compiles to less code than `Iterator::map` with a closure does.
+macro_rules! entry_iterator {
+    ($name:ident, $entries:ident, $item:ty, |$entry:pat_param| $projection:expr) => {
+        pub(crate) struct $name<'a, K, V>(std::slice::$entries<'a, (K, V)>);
 
-impl<'a, K, V> Iterator for Iter<'a, K, V> {
-    type Item = (&'a K, &'a V);
+        impl<'a, K, V> Iterator for $name<'a, K, V> {
+            type Item = $item;
 
-    fn next(&mut self) -> Option<Self::Item> {
-        let (key, value) = self.0.next()?;
-        Some((key, value))
-    }
+            fn next(&mut self) -> Option<$item> {
+                let $entry = self.0.next()?;
+                Some($projection)
+            }
 
-    fn size_hint(&self) -> (usize, Option<usize>) {
-        self.0.size_hint()
-    }
+            fn size_hint(&self) -> (usize, Option<usize>) {
+                self.0.size_hint()
+            }
+        }
+
+        impl<K, V> ExactSizeIterator for $name<'_, K, V> {}
+    };
 }
+
+entry_iterator!(Iter, Iter, (&'a K, &'a V), |(key, value)| (key, value));
+entry_iterator!(IterMut, IterMut, (&'a K, &'a mut V), |(key, value)| (key, value));
+entry_iterator!(Keys, Iter, &'a K, |(key, _)| key);
+entry_iterator!(Values, Iter, &'a V, |(_, value)| value);
+entry_iterator!(ValuesMut, IterMut, &'a mut V, |(_, value)| value);
 
 impl<K, V> Clone for Iter<'_, K, V> {
     fn clone(&self) -> Self {
@@ -237,15 +266,9 @@ impl<K, V> Clone for Iter<'_, K, V> {
     }
 }
 
-/// The iterator of [`VecMap::iter_mut`].
-pub(crate) struct IterMut<'a, K, V>(std::slice::IterMut<'a, (K, V)>);
-
-impl<'a, K, V> Iterator for IterMut<'a, K, V> {
-    type Item = (&'a K, &'a mut V);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let (key, value) = self.0.next()?;
-        Some((key, value))
+impl<K, V> Clone for Keys<'_, K, V> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
     }
 }
 

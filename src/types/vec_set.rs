@@ -9,7 +9,7 @@ use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::sort::sort;
-use super::vec_map::release_spare;
+use super::vec_map::{release_spare, search_by};
 
 /// See the [module documentation](self).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -64,7 +64,7 @@ impl<T: Ord> VecSet<T> {
     where
         T: Borrow<Q>,
     {
-        self.0.binary_search_by(|other| other.borrow().cmp(item))
+        search_by(&self.0, |other| other.borrow().cmp(item))
     }
 
     pub(crate) fn contains<Q: Ord + ?Sized>(&self, item: &Q) -> bool
@@ -143,7 +143,7 @@ impl<T: Ord> VecSet<T> {
 fn skip_past<T: Ord>(rest: &mut &[T], item: &T) -> bool {
     let Some(first) = rest.first() else { return false };
     let found = match first.cmp(item) {
-        Ordering::Less => rest.binary_search(item),
+        Ordering::Less => search_by(rest, |other| other.cmp(item)),
         Ordering::Equal => Ok(0),
         Ordering::Greater => Err(0),
     };

@@ -16,11 +16,11 @@ use super::reply_cache::{Lookup, ReplyCache};
 use super::shared::Shared;
 use crate::cache::config::ReadMode;
 use crate::cache::error::{Applied, CacheError};
-use crate::cache::id_map::IdMap;
 use crate::cache::operation::{Command, ReadCommand, Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Coverage, Mutation};
 use crate::cache::version::{Epoch, Version};
+use crate::node::id_map::IdMap;
 use crate::types::{Peer, VecMap};
 
 /// The cap on the timeout that a peer can request. It equals the largest valid `operation_timeout`.

@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 
 use crate::cache::operation::log::{LogPage, Mark};
 use crate::history::cursor::{Verdict, judge};
+use crate::node::id_map::IdMap;
 
 pub(in crate::history) type Wakers = SmallVec<[Waker; 2]>;
 
@@ -29,7 +30,7 @@ pub(super) struct Subscribers {
     idle: BTreeMap<u64, Waker>,
     requests: BTreeMap<u64, Request>,
     /// The pages that subscribers are reading.
-    pages: BTreeMap<u64, Arc<LogPage>>,
+    pages: IdMap<Arc<LogPage>>,
     /// The subscribers that the caller must wake once it has released the feed's lock.
     wakers: Wakers,
     /// Requests are served in ascending order from this offset, so that none starves.
@@ -38,7 +39,7 @@ pub(super) struct Subscribers {
 
 impl Subscribers {
     pub(super) fn page_of(&self, id: u64) -> Option<&Arc<LogPage>> {
-        self.pages.get(&id)
+        self.pages.get(id)
     }
 
     pub(super) fn has_requests(&self) -> bool {
@@ -72,7 +73,7 @@ impl Subscribers {
     pub(super) fn forget(&mut self, id: u64) {
         self.idle.remove(&id);
         self.requests.remove(&id);
-        self.pages.remove(&id);
+        self.pages.remove(id);
     }
 
     /// Notes that a read begins. Returns the offset of the request whose turn it is.
@@ -108,7 +109,7 @@ impl Subscribers {
 
     /// Takes the pages away from their readers, because they may hold a message that has been removed since.
     pub(super) fn drop_pages(&mut self) {
-        self.pages.clear();
+        self.pages = IdMap::default();
     }
 
     pub(super) fn wake_idle(&mut self) {

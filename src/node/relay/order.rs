@@ -193,7 +193,8 @@ impl Relay {
             .filter(|(_, open)| open.receivers.router().is_some_and(|receiver| receiver.peer == *router))
             .collect();
         link.answered_below = unanswered.first().map_or(seq.max(link.answered_below), |(first, _)| *first);
-        let mut groups: BTreeSet<&Group> = open.cast.segments().map(|(_, group)| group).collect();
+        let mut groups = BTreeSet::new();
+        groups.extend(open.cast.segments().map(|(_, group)| group));
         let mut earlier = Vec::new();
         for (first, open) in unanswered.into_iter().rev() {
             if !open.deferred && open.cast.segments().any(|(_, group)| groups.contains(group)) {

@@ -681,7 +681,8 @@ impl Table {
         if self.breaks(Mutation::IgnoreReports) {
             return true;
         }
-        let has_last_partition = reports.last().map(|(last, _)| last) == self.slots.keys().next_back();
+        let has_last_partition =
+            reports.last().map(|(last, _)| last) == self.slots.as_slice().last().map(|(last, _)| last);
         if has_last_partition || reports.len() < REPORTS_PER_MESSAGE {
             self.returns.handle_last_reports(from);
         }

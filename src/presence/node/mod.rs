@@ -83,6 +83,7 @@ pub use self::rules::Mutation;
 pub(crate) use self::rules::Rules;
 use self::tenure::Tenures;
 use super::types::{Count, PresenceEvent, Record};
+use crate::node::id_map::IdMap;
 use crate::types::{Group, NodeId, Peer};
 
 #[derive(Clone, Copy, Debug)]
@@ -141,7 +142,7 @@ pub(crate) struct Node {
     replicas: BTreeMap<Group, Box<Replica>>,
     queries: Queries,
     /// The outcomes that the application has not taken, by query.
-    outcomes: BTreeMap<u64, Outcome>,
+    outcomes: IdMap<Outcome>,
     tenures: Tenures,
     reporter: Reporter,
 }
@@ -155,7 +156,7 @@ impl Node {
             directory: Directory::default(),
             replicas: BTreeMap::new(),
             queries: Queries::default(),
-            outcomes: BTreeMap::new(),
+            outcomes: IdMap::default(),
             tenures: Tenures::default(),
             reporter: Reporter::default(),
         }

@@ -58,7 +58,7 @@ impl Node {
     /// Cancels a query, or returns its outcome if it has ended.
     pub(crate) fn take_outcome(&mut self, query: u64) -> Option<Outcome> {
         self.queries.open.remove(&query);
-        self.outcomes.remove(&query)
+        self.outcomes.remove(query)
     }
 
     /// Finishes an input: updates this node's rank, hands each ended query to the role that started it, and wakes the

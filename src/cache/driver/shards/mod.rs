@@ -22,7 +22,6 @@ use super::health::Health;
 use super::outbound::Outbound;
 use super::stats::{CacheStats, Stats};
 use super::turns::Turns;
-use crate::cache::id_map::IdMap;
 use crate::cache::kind::CacheKind;
 use crate::cache::node::codec::body::Body;
 use crate::cache::node::{Availability, CacheEffect, CacheMessage, CacheNode, Message, Output, Shard};
@@ -35,6 +34,7 @@ use crate::cache::{
 };
 use crate::driver::Driver;
 use crate::driver::introduction::Introduction;
+use crate::node::id_map::IdMap;
 use crate::runtime::sync::{Mutex, MutexGuard};
 use crate::types::{Peer, VecMap};
 use crate::wire::{self, CacheHead};

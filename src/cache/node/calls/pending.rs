@@ -27,13 +27,13 @@ use std::time::Duration;
 
 use super::doubts::Doubts;
 use crate::cache::error::{Applied, CacheError};
-use crate::cache::id_map::IdMap;
 use crate::cache::node::message::ForwardOptions;
 use crate::cache::node::quorum::{Quorum, Verdict};
 use crate::cache::node::settings::Settings;
 use crate::cache::operation::{Command, Options, Outcome, Reply, WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::version::{Epoch, Version};
+use crate::node::id_map::IdMap;
 use crate::runtime::timing::earliest;
 use crate::types::{Peer, VecMap, VecSet};
 

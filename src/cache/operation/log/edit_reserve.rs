@@ -11,6 +11,8 @@ use super::head::Head;
 use super::{Mark, Slot};
 use crate::cache::config::CacheConfig;
 use crate::cache::store::{Pair, Store};
+use crate::types::VecSet;
+use crate::types::sort::sort_by_key;
 
 /// Each reserve is the size of the partition's records of the last [rank](super::eviction), divided by this.
 const LAST_RANK_DIVISOR: u64 = 4;
@@ -28,15 +30,11 @@ struct LogRecord<'a> {
 type HeadsByLog<'a> = BTreeMap<&'a [u8], Vec<LogRecord<'a>>>;
 
 /// Returns the keys in both reserves.
-pub(super) fn reserved_keys(
-    store: &Store,
-    last_rank_bytes: u64,
-    config: &CacheConfig,
-) -> BTreeSet<Box<[u8]>> {
+pub(super) fn reserved_keys(store: &Store, last_rank_bytes: u64, config: &CacheConfig) -> VecSet<Box<[u8]>> {
     let mut removals = Vec::new();
     let mut clears = Vec::new();
     let mut heads = HeadsByLog::new();
-    let mut open_segments = BTreeSet::new();
+    let mut open_segments = Vec::new();
     // The heads come last.
     for (pair, bytes) in store.sized_pairs() {
         let Ok(((is_head, log, variant), fields)) = postcard::take_from_bytes::<(bool, &[u8], u32)>(pair.key)
@@ -57,6 +55,7 @@ pub(super) fn reserved_keys(
             of_log.push(record);
         }
     }
+    let open_segments = VecSet::from_iter(open_segments);
     removals.retain(|(epoch, record)| !open_segments.contains(&(record.log, *epoch)));
     let removals = removals.into_iter().map(|(_, record)| record).collect();
     let least = config.memory_per_partition().unwrap_or(0) / SHARE_DIVISOR;
@@ -73,7 +72,7 @@ fn open_epoch(head: &[u8]) -> Option<u64> {
 
 /// Returns the keys of the latest `edits` and their heads that fit in `max_bytes`.
 fn fill<'a>(mut edits: Vec<LogRecord<'a>>, heads: &HeadsByLog<'a>, max_bytes: u64) -> BTreeSet<&'a [u8]> {
-    edits.sort_by_key(|edit| Reverse(edit.pair.deadline));
+    sort_by_key(&mut edits, |edit| Reverse(edit.pair.deadline));
     let mut keys = BTreeSet::new();
     let mut free = max_bytes;
     for edit in &edits {

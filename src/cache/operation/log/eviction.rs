@@ -20,7 +20,6 @@
 //! quiet log are reset if it goes. They keep using its head, so the policy leaves that in the reserve.
 
 use std::cmp::{Ordering, Reverse};
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +29,7 @@ use super::{Slot, Stored, edit_reserve, expired};
 use crate::cache::config::CacheConfig;
 use crate::cache::store::{Evictable, Pair, Store};
 use crate::cache::term::Term;
+use crate::types::VecSet;
 
 const LAST: u16 = 0;
 const WRITERS: u16 = 1;
@@ -247,7 +247,7 @@ pub(crate) fn plan(
         keys.extend(plan_last_rank(store, bytes, &edits, &reserved_logs));
         if keys.is_empty() {
             // Only large heads with small messages are left.
-            keys = plan_last_rank(store, bytes, &edits, &BTreeSet::new());
+            keys = plan_last_rank(store, bytes, &edits, &VecSet::new());
         }
     }
     if !keys.is_empty() {
@@ -257,7 +257,7 @@ pub(crate) fn plan(
 }
 
 /// Chooses records among `expired_keys` that take `bytes`.
-fn plan_expired(store: &mut Store, bytes: u64, expired_keys: &BTreeSet<Box<[u8]>>) -> Vec<Term> {
+fn plan_expired(store: &mut Store, bytes: u64, expired_keys: &VecSet<Box<[u8]>>) -> Vec<Term> {
     store.plan_eviction_among(bytes, |key| match Kind::of(key) {
         Kind::Message { .. } | Kind::Writer { .. } => Evictable::Never,
         Kind::Last if expired_keys.contains(key) => Evictable::Now,
@@ -269,8 +269,8 @@ fn plan_expired(store: &mut Store, bytes: u64, expired_keys: &BTreeSet<Box<[u8]>
 fn plan_last_rank(
     store: &mut Store,
     bytes: u64,
-    deferred_keys: &BTreeSet<Box<[u8]>>,
-    deferred_logs: &BTreeSet<Box<[u8]>>,
+    deferred_keys: &VecSet<Box<[u8]>>,
+    deferred_logs: &VecSet<Box<[u8]>>,
 ) -> Vec<Term> {
     let is_deferred_head = |key: &[u8]| {
         postcard::from_bytes::<(bool, &[u8])>(key)

@@ -4,11 +4,11 @@
 //! `max_age`. Those records stay for another [`HEAD_TTL`], only so that a reader who resumes needs no reset. No retry
 //! needs them, because the writers' records and the idempotency keys have expired too.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::{HEAD_TTL, Slot};
 use crate::cache::store::{Pair, Store};
+use crate::types::VecSet;
 
 /// The time after which the empty head that a read has created counts as expired. Its subscribers use it meanwhile.
 const EMPTY_HEAD_AGE: Duration = Duration::from_secs(600);
@@ -35,7 +35,7 @@ pub(super) fn records(store: &Store, now: Duration) -> Vec<(&[u8], u64)> {
     if lingering.is_empty() {
         return Vec::new();
     }
-    let live_logs = BTreeSet::from_iter(live_logs);
+    let live_logs = VecSet::from_iter(live_logs);
     lingering.retain(|(log, ..)| !live_logs.contains(log));
     lingering.into_iter().map(|(_, key, bytes)| (key, bytes)).collect()
 }

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::head::Head;
-use super::recovered::RecoveredOrigins;
+use super::recovered::RecoveredProvenances;
 use super::{
     Appended, Extent, HEAD_TTL, Heads, Mark, MergeMutation, Moved, Planner, Provenance, Retention, Slot,
     Stored, Tail, Trailer, WRITER_TTL, decode, encode, pinned, put,
@@ -191,8 +191,11 @@ impl Planner<'_> {
         }
         let mut known = self.scan(&head.extent, shared.unwrap_or(0), loser);
         let lacks_provenances = batch.iter().any(|(stored, _)| stored.provenance.0.is_none());
-        let recovered =
-            if lacks_provenances { RecoveredOrigins::read(self) } else { RecoveredOrigins::default() };
+        let recovered = if lacks_provenances {
+            RecoveredProvenances::read(self)
+        } else {
+            RecoveredProvenances::default()
+        };
         let mut tail = self.open_tail(head, retention);
         let mut latest =
             self.message_until(&head.extent, head.extent.last).map_or(self.now, |(_, until)| until);

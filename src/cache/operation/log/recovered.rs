@@ -3,18 +3,17 @@
 //! A merge needs the provenance to lead a retry to the message's new mark. The records of idempotency keys and of
 //! writers name the former mark for as long as a retry can come.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use super::{Appended, Mark, Planner, Provenance, Slot, decode};
 use crate::cache::term::Record;
+use crate::types::VecMap;
 
 /// What the records of a log's idempotency keys and writers tell about its messages.
 #[derive(Default)]
-pub(super) struct RecoveredOrigins {
+pub(super) struct RecoveredProvenances {
     /// The idempotency keys, by the epoch and the offset of their messages.
-    keys: BTreeMap<(u64, u64), Bytes>,
+    keys: VecMap<(u64, u64), Bytes>,
     appends: Vec<LastAppend>,
 }
 
@@ -25,7 +24,7 @@ struct LastAppend {
     result: Appended,
 }
 
-impl RecoveredOrigins {
+impl RecoveredProvenances {
     /// Visits all of the log's records of idempotency keys and writers.
     pub(super) fn read(planner: &Planner<'_>) -> Self {
         let records = |variant| planner.records_with_prefix(planner.prefix(variant));

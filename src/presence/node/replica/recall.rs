@@ -3,7 +3,6 @@
 //! It fetches the departed entries of other nodes' views, and the entries of the owners that this node has not heard
 //! from. The view shows the recalled metadata until the owner confirms that it has sent all its changes.
 
-use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
@@ -12,6 +11,8 @@ use super::super::message::{Found, Question, Reply};
 use super::super::{Effect, Mutation};
 use super::Replica;
 use crate::presence::types::Entry;
+use crate::types::VecSet;
+use crate::types::sort::sort_by_key;
 
 impl Replica {
     /// Returns the owners that have sent their entries.
@@ -58,8 +59,8 @@ impl Replica {
             entries.retain(|(_, remaining)| remaining.is_none());
         }
         // The latest departure of a key counts.
-        entries.sort_by_key(|(_, remaining)| std::cmp::Reverse(remaining.unwrap_or(delay)));
-        let mut to_confirm = BTreeSet::new();
+        sort_by_key(&mut entries, |(_, remaining)| std::cmp::Reverse(remaining.unwrap_or(delay)));
+        let mut to_confirm = VecSet::new();
         for (entry, remaining) in entries {
             let owner = link_id(&entry.id().owner);
             let number = entry.id().number;

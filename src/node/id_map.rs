@@ -4,14 +4,14 @@
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
 
-use crate::node::hashing::CounterHasher;
+use super::hashing::CounterHasher;
 
 /// The number of entries for which an empty table keeps its memory.
 const KEPT: usize = 16;
 
 /// A hash table with a fixed hash, which frees its memory after a burst.
 #[derive(Debug)]
-pub(super) struct IdMap<V>(HashMap<u64, V, BuildHasherDefault<CounterHasher>>);
+pub(crate) struct IdMap<V>(HashMap<u64, V, BuildHasherDefault<CounterHasher>>);
 
 impl<V> Default for IdMap<V> {
     fn default() -> Self {
@@ -20,23 +20,27 @@ impl<V> Default for IdMap<V> {
 }
 
 impl<V> IdMap<V> {
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
-    pub(super) fn get(&self, id: u64) -> Option<&V> {
+    pub(crate) fn get(&self, id: u64) -> Option<&V> {
         self.0.get(&id)
     }
 
-    pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut V> {
+    pub(crate) fn get_mut(&mut self, id: u64) -> Option<&mut V> {
         self.0.get_mut(&id)
     }
 
-    pub(super) fn insert(&mut self, id: u64, value: V) {
+    pub(crate) fn get_or_insert_with(&mut self, id: u64, value: impl FnOnce() -> V) -> &mut V {
+        self.0.entry(id).or_insert_with(value)
+    }
+
+    pub(crate) fn insert(&mut self, id: u64, value: V) {
         self.0.insert(id, value);
     }
 
-    pub(super) fn remove(&mut self, id: u64) -> Option<V> {
+    pub(crate) fn remove(&mut self, id: u64) -> Option<V> {
         let value = self.0.remove(&id)?;
         let needed = self.0.len().max(KEPT);
         if self.0.capacity() > 8 * needed {
@@ -46,18 +50,18 @@ impl<V> IdMap<V> {
     }
 
     /// Returns the entries in no particular order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &V)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &V)> {
         self.0.iter().map(|(id, value)| (*id, value))
     }
 
     /// Returns the IDs of the entries that `select` accepts, in ascending order.
-    pub(super) fn ids_where(&self, select: impl Fn(&V) -> bool) -> Vec<u64> {
+    pub(crate) fn ids_where(&self, select: impl Fn(&V) -> bool) -> Vec<u64> {
         let mut ids: Vec<u64> = self.iter().filter(|(_, value)| select(value)).map(|(id, _)| id).collect();
         ids.sort_unstable();
         ids
     }
 
-    pub(super) fn into_values(self) -> impl Iterator<Item = V> {
+    pub(crate) fn into_values(self) -> impl Iterator<Item = V> {
         self.0.into_values()
     }
 }
