@@ -142,10 +142,15 @@ pub mod heals {
     //! [`cache/replica/follower.rs`]: ../../../src/muster_router/cache/replica/follower.rs.html
     //! [`cache/replica/merge.rs`]: ../../../src/muster_router/cache/replica/merge.rs.html
     //! [`cache/replica/split.rs`]: ../../../src/muster_router/cache/replica/split.rs.html
+    //! [`cache/store/exchange.rs`]: ../../../src/muster_router/cache/store/exchange.rs.html
     //! [`majority/cluster_age.rs`]: ../../../src/muster_router/majority/cluster_age.rs.html
     //! [`majority/mod.rs`]: ../../../src/muster_router/majority/mod.rs.html
+    //! [`majority/voters.rs`]: ../../../src/muster_router/majority/voters.rs.html
     //! [`owners/table/choice.rs`]: ../../../src/muster_router/owners/table/choice.rs.html
     //! [`owners/table/ranking.rs`]: ../../../src/muster_router/owners/table/ranking.rs.html
+    //! [`owners/table/slot.rs`]: ../../../src/muster_router/owners/table/slot.rs.html
+    //! [cache-splits]: crate::cache#network-splits-and-pauses
+    //! [concepts]: crate::guide::concepts
     //! [failures]: crate::guide::failures#the-network-splits
     //! [internals]: crate::guide::internals
     //! [split]: crate::guide::internals#a-split-step-by-step
