@@ -26,7 +26,7 @@
 //! * [`performance`]: measurements, and costs by cluster size.
 //! * [`clients`]: Phoenix, Supabase, Socket.IO and `EventSource` clients.
 //! * [`simulation`]: testing your server under faults.
-//! * [`dependencies`]: the Rust version, TLS providers and `protoc`.
+//! * [`dependencies`]: the cost of a build, the Rust version, TLS providers and `protoc`.
 //! * [`internals`]: the source and the protocol, for contributors.
 #![cfg_attr(
     feature = "cache",
