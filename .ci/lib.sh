@@ -60,19 +60,6 @@ ci_cargo() {
     cargo_in "$CI_PROFILE" "$@"
 }
 
-# check_upgrade VERSION: upgrades a cluster from that release to the working tree.
-check_upgrade() {
-    MUSTER_UPGRADE_FROM=$1 check "rolling upgrade from $1" upgrade
-    grep -ao -e 'actors: .* states' -e 'upgrade passed: .*' "$last" >"$logs/result-of-upgrade"
-}
-
-upgrade() {
-    local node
-    node=$(bash .ci/released node "$MUSTER_UPGRADE_FROM") || return 1
-    MUSTER_RELEASED_NODE=$node ci_cargo test --test processes -- --ignored --nocapture \
-        --exact upgrade::a_cluster_is_upgraded_node_by_node
-}
-
 # Starts the parts at the lowest priority, one after another.
 start_lane() {
     [ $# -gt 0 ] || return 0

@@ -11,7 +11,7 @@ use super::extension::{IncomingCall, Served};
 use super::out::Out;
 use super::session::Session;
 use super::stats::Stats;
-use super::{Driver, capabilities, counting, groups};
+use super::{Driver, admission, counting, groups};
 use crate::runtime::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
@@ -219,12 +219,12 @@ fn serve(driver: &Arc<Driver>, from: &Peer, call: u64, service: u8, request: &By
     let Some(session) = driver.session(from) else { return };
     let Some(permit) = session.try_begin_serving() else {
         // The refusal is not queued, so that a peer above its limit cannot use more memory.
-        try_answer(driver, from, &CallMessage::Declined { call, why: Declined::Busy }, Bytes::new());
+        try_send(driver, from, &CallMessage::Declined { call, why: Declined::Busy }, Bytes::new());
         return;
     };
     let result = match Service::of(service) {
         Some(Service::Members) => counting::serve(&driver.node, request).ok_or(Declined::Malformed),
-        Some(Service::Capabilities) => Ok(capabilities::serve(driver, &session, request)),
+        Some(Service::Capabilities) => Ok(admission::serve(driver, &session, request)),
         Some(Service::Gaps) => {
             driver.gaps.serve_report(driver, from, request);
             Ok(Bytes::new())
@@ -262,7 +262,7 @@ fn answer(
     message: CallMessage,
     body: Bytes,
 ) {
-    if try_answer(driver, &session.peer, &message, body.clone()) {
+    if try_send(driver, &session.peer, &message, body.clone()) {
         return;
     }
     let Some(frame) = call_frame(&message, body) else { return };
@@ -280,9 +280,9 @@ pub(crate) async fn answer_from_task(carrier: &Carrier, session: &Session, call:
     }
 }
 
-/// Sends a response without waiting. Returns false if the transport's queue is full, and true if the frame was sent or
+/// Sends a message without waiting. Returns false if the transport's queue is full, and true if the frame was sent or
 /// never can be.
-fn try_answer(driver: &Driver, to: &Peer, message: &CallMessage, body: Bytes) -> bool {
+pub(super) fn try_send(driver: &Driver, to: &Peer, message: &CallMessage, body: Bytes) -> bool {
     let Some(frame) = call_frame(message, body) else { return true };
     match driver.carrier.try_send(to, frame) {
         Ok(()) => true,

@@ -97,9 +97,7 @@ impl Driver {
         let mut views = None;
         self.state.send_if_modified(|state| {
             let published = self.node.published();
-            if published.view.len() > 1 {
-                self.readiness.handle_discovery_outcome();
-            }
+            self.readiness.handle_view(published.view.len());
             let status = self.readiness.status_of(&published);
             let now = ScopeState { stopped: state.stopped, status, ..ScopeState::of(&published) };
             let before = std::mem::replace(state, now);

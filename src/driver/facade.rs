@@ -18,9 +18,10 @@ use super::readiness::Reason;
 use super::receipts::Outcome;
 use super::session::Session;
 use super::stats::Counters;
+use crate::config::Zone;
 use crate::error::BroadcastError;
 use crate::node::relay::{NewCast, Reach};
-use crate::types::{BroadcastId, Group, NodeId, Peer};
+use crate::types::{BroadcastId, Group, NodeId, Peer, VecMap};
 use crate::wire::calls::Service;
 
 // Extensions and tasks.
@@ -87,6 +88,20 @@ impl Driver {
     /// Returns a number that identifies the current session with `peer`, or `None` if there is none.
     pub(crate) fn connection_number(&self, peer: &Peer) -> Option<u32> {
         self.node.with_published(|published| published.connection(peer).map(|connection| connection.slot))
+    }
+
+    /// Returns the zones of this node and of the connected peers, as far as they have one.
+    pub(crate) fn zones(&self) -> VecMap<Peer, Zone> {
+        let mut zones = VecMap::new();
+        if let Some(zone) = &self.zone {
+            zones.insert(self.node.me().clone(), zone.clone());
+        }
+        for session in self.sessions.all() {
+            if let Some(zone) = session.zone() {
+                zones.insert(session.peer.clone(), zone.clone());
+            }
+        }
+        zones
     }
 
     /// Returns the peers whose links are up but make no progress.
@@ -276,6 +291,15 @@ impl Driver {
         self.readiness.obstacles(&self.node.published())
     }
 
+    /// Returns the outdated nodes, if this node has been started into their cluster and must refuse calls for its data.
+    #[cfg(feature = "cache")]
+    pub(crate) fn shut_out_by(&self) -> Option<Vec<NodeId>> {
+        if !self.readiness.is_shut_out() {
+            return None;
+        }
+        Some(self.readiness.outdated().into_iter().map(|peer| peer.node).collect())
+    }
+
     /// Returns the incarnation that has taken over this node's name, if any.
     pub(crate) fn superseded_by(&self) -> Option<&Peer> {
         self.readiness.superseded_by()
@@ -292,7 +316,7 @@ impl Driver {
     /// before it acquires partitions on a node that has met no other.
     #[cfg(feature = "cache")]
     pub(crate) fn misses_nodes(&self) -> bool {
-        self.majority.misses_nodes(self)
+        self.readiness.is_shut_out() || self.majority.misses_nodes(self)
     }
 
     /// True if this node and all others in its view are draining, so that none will stay.
@@ -311,6 +335,7 @@ impl Driver {
 
     /// Makes this side of a split the majority, in the scope and in every extension.
     pub(crate) fn accept_loss(&self) {
+        self.admission.accept_loss(self);
         self.majority.accept_loss(self);
         for extension in self.extensions() {
             extension.accept_loss(self);

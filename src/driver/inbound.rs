@@ -5,8 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
+use super::backlog::Input;
+use super::introduction::Introduction;
 use super::out::Out;
-use super::{Driver, capabilities, majority};
+use super::{Driver, majority, undecodable};
 use crate::node::Time;
 use crate::node::relay::Arrival;
 use crate::transport::{Frame, Lane, Problem, SendError};
@@ -15,19 +17,30 @@ use crate::view::Standing;
 use crate::wire::{self, CacheHead};
 
 impl Driver {
-    /// Starts the session with a peer that has connected, and tells all parts of the driver.
-    pub(super) fn peer_up(self: &Arc<Self>, peer: Peer) {
+    /// Handles an input that has passed the admission, or does not concern it.
+    pub(super) fn apply(self: &Arc<Self>, input: Input) {
+        match input {
+            Input::Report(report) => report(self),
+            Input::Down(peer) => self.peer_down(&peer),
+            Input::Frame(peer, frame) => self.frames(&peer, [frame]),
+            Input::Missed(peer, count) => self.missed_data(&peer, count),
+        }
+    }
+
+    /// Starts the session with a peer that has been admitted, and tells all parts of the driver.
+    pub(super) fn peer_up(self: &Arc<Self>, peer: &Peer, introduction: Introduction) {
         // The session comes first, because the node may have a message for the peer at once.
-        let session = self.sessions.open(self, &peer);
+        let session = self.sessions.open(self, peer, introduction);
         self.update(|node, wire| node.handle_peer_up(peer.clone(), wire, self.now()));
-        let delivered = self.node.delivered_from(&peer);
-        self.gaps.update(self, |gaps, now| gaps.handle_peer_up(&peer, delivered, now));
+        let delivered = self.node.delivered_from(peer);
+        self.gaps.update(self, |gaps, now| gaps.handle_peer_up(peer, delivered, now));
         for extension in self.extensions() {
             extension.peer_up(self, &session);
         }
-        // Last, so that the node and the extensions know the session before they learn its capabilities.
-        session.spawn(self, "session calls", capabilities::negotiate);
+        super::tmp::announce(self, &session, session.capabilities().unwrap_or_default());
+        session.spawn(self, "flood requests", undecodable::request_floods);
         session.spawn(self, "departures", majority::share_departures);
+        session.schedule_departures();
     }
 
     /// Handles a link that is up but has stopped making progress.
@@ -81,7 +94,7 @@ impl Driver {
 
     /// Tells the node that the transport's initial discovery of peers has finished. Joins wait for that.
     pub(super) fn discovery_settled(&self) {
-        self.readiness.handle_discovery_outcome();
+        self.readiness.handle_discovery_settled();
         self.update(|node, _| node.handle_discovery_settled(self.now()));
         // The node reports no change if its own timer has fired first.
         self.publish_change();
@@ -111,6 +124,7 @@ impl Driver {
 
     /// Runs the timers of all parts. Called on each tick of the timer task.
     pub(super) fn handle_timeout(self: &Arc<Self>) {
+        self.admission.handle_timeout(self);
         self.calls.handle_timeout(self.now());
         self.update(|node, wire| {
             node.handle_timeout(wire, self.now());
@@ -219,9 +233,10 @@ impl Driver {
         }
     }
 
-    /// Acknowledges the data frames that overflowed the start-up buffer. This node had no members then.
-    pub(super) fn missed_data(&self, peer: &Peer, count: u64) {
+    /// Acknowledges the data frames that overflowed a backlog, and tells the members that they may have missed messages.
+    fn missed_data(self: &Arc<Self>, peer: &Peer, count: u64) {
         self.stats.frames_in.add(count);
+        self.gaps.update(self, |gaps, now| gaps.handle_undecodable(peer, now));
         self.update(|node, _| {
             for _ in 0..count {
                 node.skip_data_frame(peer);

@@ -1,9 +1,9 @@
 //! Runs a node on Tokio: the tasks, timers and threads around the sans-IO cores.
 //!
 //! ```text
-//!   transport ──▶ Port ──▶ inbound ──┐                    ┌─▶ a sender task per peer and lane
-//!   Muster ──▶ broadcasts, joins ────┼─▶ update ─▶ Node ──┼─▶ waiting joins and receipts
-//!   timer task ──────────────────────┘                    └─▶ watchers, events, the work task
+//!   transport ──▶ Port ──▶ admission ──▶ inbound ──┐                    ┌─▶ a sender task per peer and lane
+//!   Muster ──▶ broadcasts, joins ──────────────────┼─▶ update ─▶ Node ──┼─▶ waiting joins and receipts
+//!   timer task ────────────────────────────────────┘                    └─▶ watchers, events, the work task
 //! ```
 //!
 //! The [`Driver`] connects parts that each own their state, such as [`Sessions`], [`Broadcasts`] and [`Deliveries`]. A
@@ -28,9 +28,10 @@
 //!   congestion window again.
 
 pub(crate) mod accepted;
+mod admission;
+mod backlog;
 mod broadcasts;
 pub(crate) mod calls;
-mod capabilities;
 pub(crate) mod carrier;
 pub(crate) mod counting;
 mod deliver;
@@ -41,16 +42,19 @@ mod facade;
 mod fanout;
 mod flush_queue;
 mod gaps;
+mod gate;
 pub(crate) mod gather;
 pub(crate) mod groups;
 mod inbound;
 pub(crate) mod introduction;
 mod local_deliveries;
+mod tmp;
 
 mod majority;
 pub(crate) mod member;
 pub(crate) mod missing;
 mod out;
+mod outdated;
 pub(crate) mod pipeline;
 mod port;
 pub(crate) mod readiness;
@@ -79,10 +83,11 @@ use crate::delivery::ClosedReason;
 use crate::error::StartError;
 use crate::node::relay::MIN_WINDOW;
 use crate::node::{JoinRefused, Node, Published, Settings, Status, Ticket, Time};
-use crate::transport::{Inbound, LinkSampler, Terms, Transport, TransportError};
+use crate::transport::{Inbound, LinkAccess, Terms, Transport, TransportError};
 use crate::view::{View, ViewHash};
 use crate::wire;
 
+use admission::Admission;
 use broadcasts::Broadcasts;
 use calls::Calls;
 use carrier::Carrier;
@@ -172,8 +177,9 @@ pub(crate) struct Driver {
 
     // The network.
     pub(crate) carrier: Carrier,
+    admission: Admission,
     pub(crate) sessions: Sessions,
-    pub(crate) link_sampler: LinkSampler,
+    pub(crate) link_access: LinkAccess,
     pub(crate) calls: Calls,
     pub(crate) decode_errors: DecodeErrors,
 
@@ -219,7 +225,7 @@ impl Driver {
         let inbound = Inbound::new(Arc::downgrade(&receiver), terms)
             .with_singleton_timeout(config.singleton_timeout)
             .with_min_nodes(config.min_nodes);
-        let link_sampler = inbound.link_sampler();
+        let link_access = inbound.link_access();
         let mut unfinished = Unfinished { transport: Some(transport.clone()), runtime: runtime.clone() };
         let began = Instant::now();
         let started = crate::runtime::panics::catch_future(|| transport.start(inbound)).await;
@@ -235,7 +241,7 @@ impl Driver {
         let mut settings = Settings::from(&config);
         settings.hash_seed = random_seed();
         settings.chunk_bytes = settings.chunk_bytes.min(chunk_bytes);
-        if link_sampler.is_attached() {
+        if link_access.is_attached() {
             // The link driver applies this timeout, and discounts pauses. The node's own timer could fire first, and
             // release the joins before the seeds have had time to answer.
             settings.singleton_timeout = Time::MAX;
@@ -252,6 +258,7 @@ impl Driver {
         let stats = Arc::<Stats>::default();
         let driver = Arc::new(Self {
             carrier: Carrier::new(transport, max_frame, stats.clone()),
+            admission: Admission::default(),
             sessions: Sessions::new(seed),
             calls: Calls::new(),
             decode_errors: DecodeErrors::new(stats.clone()),
@@ -266,7 +273,7 @@ impl Driver {
             scope,
             config,
             zone,
-            link_sampler,
+            link_access,
             runtime,
             start,
             transport_start: start - began,

@@ -4,18 +4,20 @@
 //! peer refused the link. This gate reports such a node as `Converging` to the application. It never affects
 //! the core, so joins and broadcasts keep working.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use serde::Serialize;
 
 use super::Driver;
+use super::outdated::Outdated;
 use crate::config::Config;
 use crate::delivery::ClosedReason;
 use crate::node::{Published, Status};
 use crate::runtime::sync::Mutex;
 use crate::transport::Problem;
-use crate::types::Peer;
+use crate::types::{NodeId, Peer};
 use crate::view::{Standing, View, ViewHash};
 
 /// The heartbeat intervals after which a disagreement about the view counts as lasting. Peers that disagree send their
@@ -176,6 +178,17 @@ pub enum Reason {
         /// The name of the service or of the kind of actor.
         service: String,
     },
+    /// This node has refused peers whose release is [too old](crate::guide::upgrade#older-clusters).
+    #[error("{}", describe_outdated(.peers))]
+    Outdated {
+        /// The refused peers.
+        peers: Vec<Peer>,
+    },
+}
+
+fn describe_outdated(peers: &[Peer]) -> String {
+    let (noun, verb) = if peers.len() == 1 { ("node", "is") } else { ("nodes", "are") };
+    format!("{noun} {} {verb} older than 0.1.5; upgrade the cluster to 0.1.5 first", names(peers))
 }
 
 fn names<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {
@@ -188,6 +201,8 @@ pub(crate) struct ReadinessGate {
     heartbeat_interval: Duration,
     state: Mutex<State>,
     superseded_by: OnceLock<Peer>,
+    /// The result of [`Outdated::shuts_out`], which every call to a cache reads.
+    is_shut_out: AtomicBool,
 }
 
 /// A disagreement between the nodes about the view.
@@ -210,6 +225,11 @@ struct State {
     /// True until that report or the first peer. The transport may still say that this node has started alone, so the
     /// node waits beyond `singleton_timeout`. One with peers must not: they need its vote and its replicas.
     may_start_alone: bool,
+    /// True while a connected peer has not told its capabilities, and so is not in the view yet.
+    is_asking: bool,
+    outdated: Outdated,
+    /// The number of nodes in the latest view.
+    nodes: usize,
     dispute: Option<Dispute>,
     /// True if a peer has named a node that this one does not reach, since the nodes last agreed on a view.
     lacks_link: bool,
@@ -225,6 +245,7 @@ impl ReadinessGate {
             heartbeat_interval: config.heartbeat_interval,
             state: Mutex::default(),
             superseded_by: OnceLock::new(),
+            is_shut_out: AtomicBool::new(false),
         }
     }
 
@@ -236,9 +257,51 @@ impl ReadinessGate {
         state.may_start_alone = true;
     }
 
-    /// Notes that discovery has found a peer or has ended.
-    pub(super) fn handle_discovery_outcome(&self) {
+    /// Notes that discovery has ended.
+    pub(super) fn handle_discovery_settled(&self) {
         self.state.lock().may_start_alone = false;
+    }
+
+    /// Notes the size of the current view.
+    pub(super) fn handle_view(&self, nodes: usize) {
+        self.update_outdated(|state| {
+            state.nodes = nodes;
+            state.may_start_alone &= nodes <= 1;
+        });
+    }
+
+    /// Records whether a connected peer has yet to tell its capabilities. Returns `true` if that is a change.
+    pub(super) fn set_asking(&self, is_asking: bool) -> bool {
+        std::mem::replace(&mut self.state.lock().is_asking, is_asking) != is_asking
+    }
+
+    /// Records a peer that is older than 0.1.5. Returns `true` if it is new.
+    pub(super) fn handle_outdated(&self, peer: &Peer) -> bool {
+        self.update_outdated(|state| state.outdated.insert(peer))
+    }
+
+    /// Forgets the outdated peer with this name, if there is one.
+    pub(super) fn forget_outdated(&self, node: &NodeId) {
+        self.update_outdated(|state| state.outdated.remove(node));
+    }
+
+    /// Changes the state, and decides again whether this node is shut out.
+    fn update_outdated<R>(&self, change: impl FnOnce(&mut State) -> R) -> R {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        self.is_shut_out.store(state.outdated.shuts_out(state.nodes), Ordering::Release);
+        result
+    }
+
+    /// Returns the refused peers that are older than 0.1.5.
+    pub(crate) fn outdated(&self) -> Vec<Peer> {
+        self.state.lock().outdated.peers()
+    }
+
+    /// Returns `true` if this node must not serve, because it has been started into an older cluster.
+    #[inline]
+    pub(crate) fn is_shut_out(&self) -> bool {
+        self.is_shut_out.load(Ordering::Acquire)
     }
 
     #[cfg(feature = "cache")]
@@ -271,9 +334,12 @@ impl ReadinessGate {
         state.past_waiting = false;
         let discovered = (published.settled && !state.may_start_alone) || !state.expects_discovery;
         let joined = state.started || (discovered && published.view.len() >= self.min_nodes);
-        let ready = joined && state.problem.is_none();
-        state.started |= ready;
-        if ready { Status::Ready } else { Status::Converging }
+        if !joined || state.problem.is_some() || state.is_asking || self.is_shut_out() {
+            return Status::Converging;
+        }
+        state.started = true;
+        state.outdated.handle_ready(published.view.len());
+        Status::Ready
     }
 
     /// Returns `true` if the nodes keep disagreeing about the view, although this one reaches them all. A link between
@@ -312,6 +378,9 @@ impl ReadinessGate {
         let mut reasons = Vec::new();
         if let Some(problem) = problem {
             reasons.push(Reason::Transport { problem });
+        }
+        if self.is_shut_out() {
+            reasons.push(Reason::Outdated { peers: state.outdated.peers() });
         }
         let nodes = published.view.len();
         let min_nodes = self.min_nodes;

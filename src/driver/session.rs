@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -34,11 +34,11 @@ use crate::wire::capabilities::Capabilities;
 /// The delay before a frame is offered again to a transport that has no link to a peer that is still up.
 const LINK_RETRY: Duration = Duration::from_millis(10);
 
-/// One session with a peer, from `peer_up` to `peer_down`.
+/// One session with a peer, from its admission to `peer_down`.
 pub(crate) struct Session {
     pub(crate) peer: Peer,
     transfers: Transfers,
-    introduction: OnceLock<Introduction>,
+    introduction: Introduction,
     /// True once the peer's size limits have been compared with this node's.
     limits_compared: AtomicBool,
     /// True once the peer has replied to every request that it has run for the application, and refuses all others.
@@ -76,11 +76,11 @@ struct Sender {
 }
 
 impl Session {
-    fn new(peer: Peer) -> Self {
+    fn new(peer: Peer, introduction: Introduction) -> Self {
         Self {
             peer,
             transfers: Transfers::default(),
-            introduction: OnceLock::new(),
+            introduction,
             limits_compared: AtomicBool::new(false),
             refuses_requests: AtomicBool::new(false),
             serving: Arc::new(Semaphore::new(MAX_OPEN)),
@@ -108,19 +108,13 @@ impl Session {
         }
     }
 
-    /// Returns the peer's capabilities, or `None` until it has answered.
     pub(crate) fn capabilities(&self) -> Option<Capabilities> {
-        Some(self.introduction.get()?.capabilities)
+        Some(self.introduction.capabilities)
     }
 
-    /// Returns the peer's zone, if it has answered and has one.
+    /// Returns the peer's zone, if it has one.
     pub(crate) fn zone(&self) -> Option<&Zone> {
-        self.introduction.get()?.zone.as_ref()
-    }
-
-    /// Records the peer's capabilities and zone. Returns `false` if they were known already.
-    pub(super) fn set_introduction(&self, learned: Introduction) -> bool {
-        self.introduction.set(learned).is_ok()
+        self.introduction.zone.as_ref()
     }
 
     /// Returns `true` only on the first call, whose caller compares the peer's size limits with this node's.
@@ -285,7 +279,7 @@ impl Sessions {
         self.current.iter().map(|session| session.clone()).collect()
     }
 
-    /// Returns the capabilities of each connected peer that has reported them.
+    /// Returns the capabilities of each connected peer.
     pub(crate) fn capabilities(&self) -> BTreeMap<NodeId, Capabilities> {
         let sessions = self.all();
         sessions
@@ -295,8 +289,8 @@ impl Sessions {
     }
 
     /// Starts a session with its tasks, and ends an earlier one with the same peer.
-    pub(super) fn open(&self, driver: &Arc<Driver>, peer: &Peer) -> Arc<Session> {
-        let session = Arc::new(Session::new(peer.clone()));
+    pub(super) fn open(&self, driver: &Arc<Driver>, peer: &Peer, introduction: Introduction) -> Arc<Session> {
+        let session = Arc::new(Session::new(peer.clone(), introduction));
         if let Some(earlier) = self.current.insert(peer.clone(), session.clone()) {
             earlier.end();
         }

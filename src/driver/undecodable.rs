@@ -16,6 +16,7 @@ use super::Driver;
 use super::session::Session;
 use super::stats::Stats;
 use crate::runtime::sync::Mutex;
+use crate::transport::Lane;
 use crate::types::Peer;
 use crate::wire::WireError;
 use crate::wire::calls::Service;
@@ -62,11 +63,11 @@ impl DecodeErrors {
     }
 }
 
-/// Asks the peer to flood whenever one of its broadcast frames was undecodable. The caller drops the future when the
-/// session ends.
-pub(super) async fn request_floods(driver: &Driver, session: &Session) {
+/// Asks the peer to flood whenever one of its broadcast frames was undecodable.
+pub(super) async fn request_floods(driver: Arc<Driver>, session: Arc<Session>) {
     loop {
         session.flood_request_due().await;
-        driver.calls.call_until_answered(driver, &session.peer, Service::Flood, Bytes::new()).await;
+        let call = driver.calls.call_until_answered(&driver, &session.peer, Service::Flood, Bytes::new());
+        session.while_open(Lane::Bulk, call).await;
     }
 }

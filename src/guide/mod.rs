@@ -449,33 +449,3 @@ pub mod zones {
     //!
     #![doc = include_str!("zones.md")]
 }
-
-// Former pages, kept because module paths are public API.
-
-/// See [`internals`].
-#[doc(hidden)]
-pub mod architecture {}
-
-/// See [`performance`].
-#[doc(hidden)]
-pub mod cost {}
-
-/// See the `tcp` page.
-#[doc(hidden)]
-pub mod discovery {}
-
-/// See [`rooms`] and [`failures`].
-#[doc(hidden)]
-pub mod gaps {}
-
-/// See [`performance`].
-#[doc(hidden)]
-pub mod growth {}
-
-/// See [`internals`].
-#[doc(hidden)]
-pub mod protocol {}
-
-/// See `examples/regions/README.md`.
-#[doc(hidden)]
-pub mod regions {}

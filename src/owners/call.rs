@@ -156,6 +156,9 @@ impl Outgoing {
         if payload.len() > max {
             return Err(RequestError::PayloadTooLarge { given: payload.len(), max }.into());
         }
+        if let Some(nodes) = driver.shut_out_by() {
+            return Err(CallError::NeedsUpgrade { nodes });
+        }
         let services = driver.extension::<Services>().ok_or(RequestError::Stopped)?;
         let client = services.routes.lock().client(name);
         let hash = key.stable_hash();

@@ -59,6 +59,15 @@ pub enum CallError {
     /// The request to the owner failed. [`RequestError::Busy`] means that earlier calls used up this one's time.
     #[error(transparent)]
     Request(#[from] RequestError),
+    /// This node has been started into a cluster whose release is [too old](crate::guide::upgrade#older-clusters).
+    #[error(
+        "the call did not run: it needs release 0.1.5 or later on {}",
+        nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
+    )]
+    NeedsUpgrade {
+        /// The nodes that are older than 0.1.5.
+        nodes: Vec<NodeId>,
+    },
 }
 
 impl CallError {
@@ -67,7 +76,11 @@ impl CallError {
         match self {
             Self::Cancelled { .. } => true,
             Self::Request(error) => error.may_have_run(),
-            Self::NotServed { .. } | Self::NoOwner | Self::Key(_) | Self::KeyTooLong { .. } => false,
+            Self::NotServed { .. }
+            | Self::NoOwner
+            | Self::Key(_)
+            | Self::KeyTooLong { .. }
+            | Self::NeedsUpgrade { .. } => false,
         }
     }
 }

@@ -136,6 +136,11 @@ pub(crate) fn health(driver: &Driver) -> Health {
     }
     let mut started = if published.draining { serving.clone() } else { restart.clone() };
     started.retain(|reason| *reason != Reason::ViewChange || !driver.readiness.is_past_waiting());
+    let peers = driver.readiness.outdated();
+    // A node that is shut out has this reason already.
+    if !peers.is_empty() && !driver.readiness.is_shut_out() {
+        started.push(Reason::Outdated { peers });
+    }
     ask_extensions(driver, HealthCheck::Started, &mut started);
     if started.is_empty() && awaits_own_vote(driver) {
         started.push(Reason::ViewChange);

@@ -34,7 +34,7 @@ impl Extension for LinkWatch {
             return;
         }
         state.due = Duration::from_secs(now.as_secs() + 1);
-        let samples = driver.link_sampler.sample();
+        let samples = driver.link_access.sample();
         let findings = state.slow.handle_samples(&samples);
         state.samples = samples;
         drop(state);

@@ -47,7 +47,7 @@ use crate::types::{NodeId, Peer};
 
 pub use crate::types::Lane;
 pub(crate) use cork::{Cork, Unhurried};
-pub(crate) use driver::LinkSampler;
+pub(crate) use driver::LinkAccess;
 pub use problem::Problem;
 
 /// One message to or from a peer.
@@ -410,7 +410,7 @@ pub struct Inbound {
     terms: Arc<Terms>,
     singleton_timeout: Duration,
     min_nodes: usize,
-    link_sampler: LinkSampler,
+    link_access: LinkAccess,
 }
 
 impl Inbound {
@@ -421,12 +421,12 @@ impl Inbound {
             terms: Arc::new(terms),
             singleton_timeout: Duration::ZERO,
             min_nodes: 1,
-            link_sampler: LinkSampler::default(),
+            link_access: LinkAccess::default(),
         }
     }
 
-    pub(crate) fn link_sampler(&self) -> LinkSampler {
-        self.link_sampler.clone()
+    pub(crate) fn link_access(&self) -> LinkAccess {
+        self.link_access.clone()
     }
 
     /// Sets how long the transport should retry unreachable seeds before the node starts alone.

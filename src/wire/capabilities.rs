@@ -162,6 +162,11 @@ impl Capabilities {
         ALL.into_iter().filter(move |(capability, _)| set.has(*capability)).map(|(_, name)| name)
     }
 
+    /// Returns `true` if a peer with these capabilities may join.
+    pub(crate) fn is_supported(self) -> bool {
+        self.0 & 0x7_FFFF_9EBF == 0x7_FFFF_9EBF
+    }
+
     pub(crate) fn has(self, capability: Capability) -> bool {
         self.0 & capability.bit() != 0
     }

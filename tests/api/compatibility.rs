@@ -9,11 +9,19 @@ use std::time::Duration;
 use async_trait::async_trait;
 use muster_router::transport::memory::Network;
 use muster_router::transport::{Frame, Inbound, Lane, SendError, Transport, TransportError};
-use muster_router::{Capabilities, Decision, Incarnation, Muster, NodeId, Peer, Route};
+use muster_router::{
+    BroadcastOptions, Capabilities, Decision, Delivery, Incarnation, Muster, NodeId, Peer, Reason, Received,
+    Route,
+};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 const MOMENT: Duration = Duration::from_millis(10);
+/// The heads of the responses to a's request for capabilities.
+const ANSWER: [u8; 5] = [1, 0, 2, 1, 0];
+const DECLINED_AS_BUSY: [u8; 6] = [1, 0, 2, 3, 0, 0];
+const DECLINED_AS_UNKNOWN: [u8; 6] = [1, 0, 2, 3, 0, 1];
+const CAPABILITIES_OF_0_1_5: [u8; 8] = 0x7_FFFF_DEBF_u64.to_le_bytes();
 
 fn peer(name: &str) -> Peer {
     Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
@@ -56,7 +64,20 @@ impl Transport for Scripted {
 }
 
 impl Scripted {
+    /// Starts node a, which has admitted b.
     async fn start() -> (Muster, Arc<Self>) {
+        let (a, b) = Self::start_unanswered().await;
+        b.introduce().await;
+        (a, b)
+    }
+
+    /// Answers a's request as 0.1.5 does, and then asks the same.
+    async fn introduce(&self) {
+        self.receive(Lane::Control, &ANSWER, &CAPABILITIES_OF_0_1_5).await;
+        self.receive(Lane::Control, &[1, 0, 2, 0, 1, 1], &[]).await;
+    }
+
+    async fn start_unanswered() -> (Muster, Arc<Self>) {
         let transport = Arc::new(Self { me: peer("a"), inbound: OnceLock::new(), sent: Mutex::default() });
         let muster = Muster::builder("s").transport(transport.clone()).start().await.unwrap();
         sleep(MOMENT).await;
@@ -68,13 +89,9 @@ impl Scripted {
         sleep(MOMENT).await;
     }
 
-    /// The call numbers of a's capability requests.
-    fn requests(&self) -> Vec<u8> {
-        let call = |frame: &Frame| match frame.head[..] {
-            [1, 0, 2, 0, call, 1] => Some(call),
-            _ => None,
-        };
-        self.sent.lock().iter().filter_map(call).collect()
+    /// The number of a's requests for capabilities.
+    fn requests(&self) -> usize {
+        self.sent.lock().iter().filter(|frame| frame.head[..] == [1, 0, 2, 0, 0, 1]).count()
     }
 }
 
@@ -97,45 +114,97 @@ async fn peers_learn_each_others_capabilities() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_without_the_service_has_no_capabilities_until_it_reconnects() {
-    let (a, b) = Scripted::start().await;
-    assert_eq!(capabilities_of_b(&a), None);
-    let declined_as_unknown = [1, 0, 2, 3, b.requests()[0], 1];
-    b.receive(Lane::Control, &declined_as_unknown, &[]).await;
-    assert_eq!(capabilities_of_b(&a), Some(Capabilities::default()));
-    sleep(Duration::from_secs(60)).await;
-    assert_eq!(b.requests().len(), 1, "one request per session");
+async fn a_peer_that_lacks_any_capability_but_presence_is_refused() {
+    let all = u64::from_le_bytes(CAPABILITIES_OF_0_1_5);
+    for bit in (0..64).filter(|bit| all & (1 << bit) != 0) {
+        let (a, b) = Scripted::start_unanswered().await;
+        b.receive(Lane::Control, &ANSWER, &(all & !(1 << bit)).to_le_bytes()).await;
+        let is_presence = bit == 14;
+        assert_eq!(a.view().contains(&peer("b")), is_presence, "without bit {bit}");
+        assert_eq!(a.health().serving.to_string().contains("node b is older than 0.1.5"), !is_presence);
+    }
+}
+
+/// This transport has no link layer, so the session cannot be ended.
+#[tokio::test(start_paused = true)]
+async fn a_peer_without_the_service_is_ignored_until_its_session_ends() {
+    let (a, b) = Scripted::start_unanswered().await;
+    let undecodable = [1, 0, 1, 9];
+    b.receive(Lane::Data, &undecodable, &[]).await;
+    b.receive(Lane::Control, &DECLINED_AS_UNKNOWN, &[]).await;
+    b.receive(Lane::Data, &undecodable, &[]).await;
+    b.introduce().await;
+    sleep(Duration::from_secs(600)).await;
+    assert_eq!((a.view().len(), a.summary().counters.frames_ignored), (1, 0));
+    assert_eq!((b.requests(), b.sent.lock().len()), (1, 1), "nothing but the request was sent");
+    assert!(!a.health().serving.ok);
 
     let inbound = b.inbound.get().unwrap();
     inbound.peer_down(&peer("b"));
     inbound.peer_up(peer("b"));
-    sleep(MOMENT).await;
-    assert_eq!((capabilities_of_b(&a), b.requests().len()), (None, 2));
+    b.introduce().await;
+    assert_eq!((a.view().len(), b.requests()), (2, 2));
+    assert!(!a.health().started.to_string().contains("older"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broadcast_to_several_groups_names_a_peer_that_cannot_read_it() {
-    let (a, b) = Scripted::start().await;
-    let declined_as_unknown = [1, 0, 2, 3, b.requests()[0], 1];
-    // The call begins before the peer has answered.
-    let sending = a.broadcast_to_groups(["x", "y"], "hello", Default::default());
-    let error = tokio::join!(sending, b.receive(Lane::Control, &declined_as_unknown, &[])).0.unwrap_err();
-    assert!(error.to_string().contains("group-lists is missing on b;"), "{error}");
-    assert!(b.sent.lock().iter().all(|frame| frame.lane != Lane::Data));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_busy_or_silent_peer_is_asked_again() {
-    let (a, b) = Scripted::start().await;
-    let declined_as_busy = [1, 0, 2, 3, b.requests()[0], 0];
-    b.receive(Lane::Control, &declined_as_busy, &[]).await;
-    while b.requests().len() < 3 {
-        assert_eq!(capabilities_of_b(&a), None);
-        sleep(MOMENT).await;
-    }
+async fn a_busy_or_silent_peer_is_asked_again_and_not_taken_for_old() {
+    let (a, b) = Scripted::start_unanswered().await;
+    b.receive(Lane::Control, &DECLINED_AS_BUSY, &[]).await;
+    let error = a.until_ready(Duration::from_secs(60)).await.unwrap_err();
+    assert_eq!(error.reasons, [Reason::Starting]);
+    assert!(b.requests() > 2 && b.requests() == b.sent.lock().len());
     // A later release: more bits, and more bytes.
-    b.receive(Lane::Control, &[1, 0, 2, 1, b.requests()[2]], &[0xff; 20]).await;
+    b.receive(Lane::Control, &ANSWER, &[0xff; 20]).await;
     assert_eq!(capabilities_of_b(&a), Some(Capabilities::current()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_only_peer_vanishes_unanswered_has_started_alone() {
+    let (a, b) = Scripted::start_unanswered().await;
+    b.inbound.get().unwrap().peer_down(&peer("b"));
+    a.until_ready(MOMENT).await.unwrap();
+    assert_eq!(a.health().majority.reasons, [Reason::StartedAlone]);
+}
+
+/// A node of 0.1.5 sends broadcasts before it answers.
+#[tokio::test(start_paused = true)]
+async fn the_broadcasts_before_the_answer_are_delivered_or_cause_a_gap() {
+    for (payload_len, expected) in [(100, 10), (900_000, 4)] {
+        // The frames with which a node floods its broadcasts to a peer that has not agreed on a view.
+        let (origin, peer_of_origin) = Scripted::start().await;
+        let options = BroadcastOptions::default().delivery(Delivery::AtMostOnce);
+        for number in 0..10 {
+            origin.broadcast_with("room", vec![number; payload_len], options.clone()).await.unwrap();
+            sleep(MOMENT).await;
+        }
+        let mut frames = peer_of_origin.sent.lock().clone();
+        frames.retain(|frame| frame.lane == Lane::Data);
+        assert_eq!(frames.len(), 10);
+
+        let (a, b) = Scripted::start_unanswered().await;
+        let inbound = b.inbound.get().unwrap();
+        inbound.peer_down(&peer("b"));
+        let mut member = a.subscribe("room").await.unwrap();
+        sleep(MOMENT).await;
+        while member.try_recv_or_gap().is_some() {}
+        inbound.peer_up(peer("b"));
+        inbound.frames(&peer("b"), frames);
+        sleep(MOMENT).await;
+        assert!(member.try_recv_or_gap().is_none());
+
+        b.introduce().await;
+        sleep(Duration::from_secs(5)).await;
+        let mut numbers = Vec::new();
+        let mut has_gap = false;
+        while let Some(received) = member.try_recv_or_gap() {
+            match received {
+                Received::Message(message) => numbers.push(message.payload()[0]),
+                Received::Gap(_) => has_gap = true,
+            }
+        }
+        assert_eq!((numbers, has_gap), ((0..expected).collect(), expected < 10));
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -188,8 +257,6 @@ async fn the_neighbours_of_an_unknown_cache_message_are_handled() {
     use muster_router::cache::node::{CacheMessage, codec};
 
     let (a, b) = Scripted::start().await;
-    // A cache answers a peer only once it knows that peer's capabilities. This one declines the question, as 0.1.0 does.
-    b.receive(Lane::Control, &[1, 0, 2, 3, b.requests()[0], 1], &[]).await;
     let config = CacheConfig::new("c");
     let cache = a.cache(config.clone()).await.unwrap();
     let hello =
@@ -217,23 +284,4 @@ async fn the_neighbours_of_an_unknown_cache_message_are_handled() {
     }
     assert_eq!(answered, [0, 1]);
     assert_eq!((cache.stats().messages_skipped, cache.stats().frames_ignored), (1, 0));
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_removal_names_an_old_peer_and_takes_effect_elsewhere() {
-    let (a, b) = Scripted::start().await;
-    let declined_as_unknown = |call| [1, 0, 2, 3, call, 1];
-    b.receive(Lane::Control, &declined_as_unknown(b.requests()[0]), &[]).await;
-    let group = crate::support::group_routed_by(&a, "a", "user");
-    let _member = a.subscribe(&group).await.unwrap();
-    let decline = async {
-        sleep(Duration::from_secs(1)).await;
-        let call = b.sent.lock().iter().find_map(|frame| match frame.head[..] {
-            [1, 0, 2, 0, call, 13] => Some(call),
-            _ => None,
-        });
-        b.receive(Lane::Control, &declined_as_unknown(call.unwrap()), &[]).await;
-    };
-    let removal = tokio::join!(a.close_members(&group), decline).0.unwrap();
-    assert_eq!((removal.count, removal.missing, removal.outdated), (1, vec![], vec![peer("b").node]));
 }

@@ -27,6 +27,7 @@ mod metrics;
 mod missing;
 mod options;
 mod order;
+mod outdated;
 #[cfg(feature = "presence")]
 mod presence;
 mod publisher;

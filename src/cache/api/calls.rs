@@ -78,7 +78,7 @@ impl Cache {
     fn try_read_local(&self, partition: PartitionId, read: &ReadCommand) -> Option<Answer> {
         // Invalid options are reported by the slow path.
         let (write_mode, read_mode, _) = self.options.resolve(self.config()).ok()?;
-        if self.driver.is_stopped() {
+        if self.driver.is_stopped() || self.driver.readiness.is_shut_out() {
             return None;
         }
         let at_least = self.session.as_ref().map(|session| session.get(partition)).unwrap_or_default();
@@ -122,7 +122,7 @@ impl Cache {
     /// the session's writes. `None` sends the caller to the slow path.
     fn try_get_local(&self, partition: PartitionId, key: &EncodedTerm) -> Option<Vec<Record>> {
         let read_mode = self.options.fast_path_read_mode(self.config())?;
-        if self.driver.is_stopped() {
+        if self.driver.is_stopped() || self.driver.readiness.is_shut_out() {
             return None;
         }
         let Some(session) = &self.session else {

@@ -513,7 +513,13 @@ impl Cache {
     }
 
     fn check_open(&self) -> Result<(), CacheError> {
-        if self.is_closed() { Err(CacheError::Stopped) } else { Ok(()) }
+        if self.is_closed() {
+            return Err(CacheError::Stopped);
+        }
+        match self.driver.shut_out_by() {
+            Some(nodes) => Err(CacheError::NeedsUpgrade { feature: "this cache".to_owned(), nodes }),
+            None => Ok(()),
+        }
     }
 
     fn check_partition(&self, partition: PartitionId) -> Result<(), CacheError> {

@@ -207,7 +207,7 @@ impl LinkDriver {
             }
             Effect::Down(peer, reason) => {
                 let refused = self.state.write().refused.remove(&peer.node);
-                // Release 0.1.0 ends an orderly shutdown with `Goodbye`. After `Forgotten`, the peer is connected again:
+                // With `Goodbye`, one end has closed the session on purpose. After `Forgotten`, the peer is connected again:
                 // its handshake was interrupted, or it has ended the session and logged the cause itself.
                 if matches!(reason, DownReason::Left | DownReason::Goodbye | DownReason::Forgotten) {
                     tracing::debug!(me = %self.node, %peer, %reason, "peer down");

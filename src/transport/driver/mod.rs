@@ -20,9 +20,9 @@
 //!   the scope has. While a reader reports frames, only the acknowledgement to their sender is held back.
 //! * Nothing is reported once the driver has halted.
 
+mod access;
 mod effects;
 mod handle;
-mod sampler;
 mod silent_seeds;
 mod slot;
 mod startup;
@@ -43,10 +43,10 @@ use super::{Frame, Inbound, SendError, TransportError, cork};
 use crate::runtime::sync::modelled::atomic::AtomicUsize;
 use crate::runtime::sync::{RwLock, RwLockWriteGuard};
 use crate::types::{Incarnation, NodeId, Peer, VecMap, VecSet};
+pub(crate) use access::LinkAccess;
 #[cfg(feature = "tcp-no-provider")]
 pub(crate) use handle::DirectWriter;
 pub(crate) use handle::{RawHandle, WriterStep, is_dialled};
-pub(crate) use sampler::LinkSampler;
 pub(crate) use slot::{Slot, StartGuard, next_incarnation};
 pub(crate) use startup::Awaited;
 pub(crate) use task::{Io, run};

@@ -105,7 +105,7 @@ where
     I: Io,
 {
     let driver = T::as_ref(&shared);
-    driver.inbound.link_sampler.attach(Arc::<T>::downgrade(&shared));
+    driver.inbound.link_access.attach(Arc::<T>::downgrade(&shared));
     driver.inbound.discovery_started();
     let startup = Startup::new(driver.now(), driver.inbound.singleton_timeout());
     let refusal_log = RefusalLog::default();
@@ -265,9 +265,12 @@ impl<I: Io> Task<I> {
             Event::Refused { raw, node, refusal } => {
                 driver.inbound.link_refused();
                 let sought = self.io.handle_refused(raw, node.as_ref(), &refusal);
+                // The scope has logged why it has excluded a peer.
+                let is_excluded = |node| driver.links(|links| links.is_exclusion(node, &refusal));
+                let is_logged = node.as_ref().is_some_and(is_excluded);
                 let node = node.as_ref().map_or("?", NodeId::as_str);
                 let reason = driver.links(|links| links.describe(&refusal));
-                if self.refusal_log.should_log(sought, node, &refusal) {
+                if !is_logged && self.refusal_log.should_log(sought, node, &refusal) {
                     tracing::warn!(me = %driver.node, node, refusal = %reason, "link refused");
                 }
                 // `Known` (a stale incarnation) and `Superseded` (a name in use) concern one incarnation, so they do

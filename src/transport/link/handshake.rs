@@ -74,8 +74,14 @@ impl Links {
             return;
         }
         if let Some(state) = self.raws.get_mut(raw) {
-            state.peer = Some(peer);
+            state.peer = Some(peer.clone());
             state.fixed = fixed;
+        }
+        // An excluded peer has had a session, so its incarnation is fixed. Any other is a new process.
+        if fixed && self.excluded.seen_at(&peer).is_some() {
+            self.excluded.record(&peer, self.timers.now());
+            self.refuse(raw, self.identity.exclusion());
+            return;
         }
         self.admit(raw, false);
     }

@@ -71,6 +71,11 @@ impl Identity {
         None
     }
 
+    /// Returns the refusal for an excluded peer. Every release understands it, and logs that its protocol is too old.
+    pub(super) fn exclusion(&self) -> Refusal {
+        Refusal::Protocol { theirs: self.terms.protocol, ours: self.terms.protocol.saturating_add(1) }
+    }
+
     /// Describes a refusal for logs and errors, as "this node has ..., the peer ...". Either end may have refused, so
     /// the local value is found by comparison.
     pub(super) fn describe(&self, refusal: &Refusal) -> String {

@@ -122,6 +122,7 @@ mod config;
 mod dirty;
 mod effect;
 mod effect_queue;
+mod excluded;
 mod handshake;
 mod identity;
 mod known;
@@ -151,6 +152,7 @@ use crate::types::{NodeId, Peer};
 #[cfg(any(test, feature = "tcp-no-provider", feature = "nats-no-provider"))]
 use ack::AckDelay;
 use effect_queue::EffectQueue;
+use excluded::ExcludedPeers;
 use identity::Identity;
 use known::KnownIncarnations;
 use log_once::LogOnce;
@@ -193,6 +195,7 @@ pub struct Links {
     selection: Selection,
     sessions: Sessions,
     known: KnownIncarnations,
+    excluded: ExcludedPeers,
     effects: EffectQueue,
     /// The buffer from which the heads of outgoing packets are allocated.
     scratch: BytesMut,
@@ -221,6 +224,7 @@ impl Links {
             selection: Selection::default(),
             sessions: Sessions::default(),
             known: KnownIncarnations::default(),
+            excluded: ExcludedPeers::default(),
             effects: EffectQueue::default(),
             scratch: BytesMut::new(),
             last_session: 0,
@@ -311,6 +315,16 @@ impl Links {
     /// frame. Returns 0 if there is no session.
     pub fn queued(&self, peer: &Peer) -> usize {
         self.session(peer).map_or(0, |session| session.queued())
+    }
+
+    /// Returns when `peer` was last connected, or `None` if it is not [excluded](Links::exclude).
+    pub(crate) fn excluded_seen_at(&self, peer: &Peer) -> Option<Time> {
+        self.excluded.seen_at(peer)
+    }
+
+    /// Returns `true` if `refusal` of `node` follows from [`Links::exclude`].
+    pub(crate) fn is_exclusion(&self, node: &NodeId, refusal: &Refusal) -> bool {
+        self.excluded.has_name(node) && *refusal == self.identity.exclusion()
     }
 
     /// Locks the session with exactly this incarnation of the peer.
@@ -495,6 +509,19 @@ impl Links {
             self.down(&peer.node, DownReason::Goodbye);
             self.readmit();
         }
+    }
+
+    /// Ends the session with `peer`, and refuses that incarnation's later handshakes with [`Refusal::Protocol`].
+    ///
+    /// The peer sees an orderly shutdown. If it saw this node vanish, it would wait for its return, and could lose its
+    /// majority.
+    pub(crate) fn exclude(&mut self, peer: &Peer, now: Time) {
+        self.excluded.record(peer, now);
+        let connection = self.session(peer).and_then(|session| Some((session.raw?, session.sent())));
+        if let Some((raw, sent)) = connection {
+            self.raws.send_control(raw, &ControlMessage::Ping { token: packet::LEAVING_TOKEN, sent });
+        }
+        self.disconnect(peer, now);
     }
 
     /// Ends all sessions. Each session that has a connection writes its queued frames and then `Down`.

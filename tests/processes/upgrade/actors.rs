@@ -1,5 +1,4 @@
-//! The part of the upgrade test's node that needs release 0.1.3: actors. This file is compiled against that release
-//! too, so it uses only its API and its dependencies.
+//! The part of the upgrade test's node that uses actors.
 //!
 //! An actor's state is a log of words. Each start appends `@start:label:token`, and each message its payload. From
 //! `actors-begin` on, each round sends the [`words`] of that round to one key of each kind. A failed message or a wrong
@@ -122,7 +121,7 @@ struct Actors {
     serving: BTreeMap<&'static str, Serving>,
 }
 
-/// Runs the node. `later` answers the commands of later releases.
+/// Runs the node. `later` answers the commands of the other parts.
 pub(crate) fn run(mut later: impl AsyncFnMut(&Node, &[&str]) -> Option<String>) {
     let mut actors = None;
     additions::run(async |node, command| {

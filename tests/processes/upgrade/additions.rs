@@ -1,6 +1,5 @@
-//! The part of the upgrade test's node that needs release 0.1.2: owners, requests, broadcasts to several groups and
-//! removed history messages. This file is compiled against that release too, so it uses only its API and its
-//! dependencies.
+//! The part of the upgrade test's node that uses owners, requests, broadcasts to several groups and removed history
+//! messages.
 //!
 //! From `traffic-begin` on, each [`Subject`] runs rounds in a task of its own, so that one that waits for a hand-over
 //! does not pause the others. A round's payloads begin with `label/round`. A failed call or a wrong reply ends the
@@ -79,7 +78,7 @@ struct Additions {
     _subscriptions: Vec<HistorySubscription>,
 }
 
-/// Runs the node. `later` answers the commands of later releases.
+/// Runs the node. `later` answers the commands of the other parts.
 pub(crate) fn run(mut later: impl AsyncFnMut(&Node, &[&str]) -> Option<String>) {
     let mut additions = None;
     services::run(async |node, command| {

@@ -1,20 +1,20 @@
-//! A rolling upgrade of three processes over TCP, from a release to the working tree, under load.
+//! A rolling upgrade of three processes over TCP, from 0.1.5 to the working tree, under load.
 //!
 //! Each node in turn is drained, stopped and replaced, while the others broadcast and write to a `Sync` and a
 //! `Strong` cache. A broadcast is due to a member if it began after the member had joined and was confirmed before
 //! the member's node shut down; the senders' counters decide that, not a clock.
 //!
-//! The nodes also run what the release has beyond 0.1.0:
+//! The nodes also use the other features:
 //!
-//! | since | subjects | nodes | checks |
-//! |---|---|---|---|
-//! | 0.1.1 | presence, gaps, times to live, counters, history | [`services`] | [`service_checks`] |
-//! | 0.1.2 | owners, requests, group lists, removed messages | [`additions`], [`owners`] | [`addition_checks`] |
-//! | 0.1.3 | actors | [`actors`] | [`actor_checks`] |
-//! | 0.1.4 | zones, removals | [`zones`], [`removals`] | [`zone_checks`], [`removal_checks`] |
+//! | subjects | nodes | checks |
+//! |---|---|---|
+//! | presence, gaps, times to live, counters, history | [`services`] | [`service_checks`] |
+//! | owners, requests, group lists, removed messages | [`additions`], [`owners`] | [`addition_checks`] |
+//! | actors | [`actors`] | [`actor_checks`] |
+//! | zones, removals | [`zones`], [`removals`] | [`zone_checks`], [`removal_checks`] |
 //!
-//! `.ci/released` builds the old node from the repository's history. `.ci/run upgrade` starts from 0.1.4, and
-//! `.ci/soak upgrade` from each older release.
+//! `.ci/released` builds the old node from the repository's history, so the nodes' files use only the API and the
+//! dependencies of 0.1.5. [`refusals`] tests the releases from which there is no upgrade.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
 
@@ -23,7 +23,9 @@ mod actors;
 mod addition_checks;
 mod additions;
 mod node;
+mod observer;
 mod owners;
+mod refusals;
 mod removal_checks;
 mod removals;
 mod service_checks;
@@ -200,7 +202,7 @@ impl Cluster {
     }
 }
 
-/// The checks of the features that one release added. The methods are in the order of the upgrade's steps.
+/// The checks of some features. The methods are in the order of the upgrade's steps.
 trait Checks {
     /// Starts the features on new processes, once all three nodes are ready.
     fn start(&mut self, _cluster: &mut Cluster, _names: &[&'static str]) {}
@@ -221,25 +223,26 @@ trait Checks {
     fn finish(&mut self, _cluster: &mut Cluster) {}
 }
 
-fn checks_from(release: &str) -> Vec<Box<dyn Checks>> {
-    match release {
-        "0.1.0" => vec![],
-        "0.1.1" => vec![Box::<ServiceChecks>::default()],
-        "0.1.2" => vec![Box::<AdditionChecks>::default(), Box::<ServiceChecks>::default()],
-        "0.1.3" => vec![
-            Box::<ActorChecks>::default(),
-            Box::<AdditionChecks>::default(),
-            Box::<ServiceChecks>::default(),
-        ],
-        "0.1.4" => vec![
-            Box::<ActorChecks>::default(),
-            Box::<AdditionChecks>::default(),
-            Box::<ServiceChecks>::default(),
-            Box::new(RemovalChecks),
-            Box::new(ZoneChecks),
-        ],
-        _ => panic!("unknown release {release}"),
-    }
+fn all_checks() -> Vec<Box<dyn Checks>> {
+    vec![
+        Box::<ActorChecks>::default(),
+        Box::<AdditionChecks>::default(),
+        Box::<ServiceChecks>::default(),
+        Box::new(RemovalChecks),
+        Box::new(ZoneChecks),
+    ]
+}
+
+/// Returns the command of the node that `.ci/released` has built.
+fn released() -> Command {
+    Command::new(std::env::var("MUSTER_RELEASED_NODE").unwrap_or_else(|_| panic!("run `.ci/run upgrade`")))
+}
+
+/// Returns the command that runs the test `entry` of this binary as a node.
+fn current(entry: &str) -> Command {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", entry, "--ignored", "--nocapture"]).env(AS_NODE, "1");
+    command
 }
 
 /// Waits until all nodes are ready, and puts the new processes to work.
@@ -303,16 +306,14 @@ fn eventually(mut holds: impl FnMut() -> bool) -> bool {
 }
 
 #[test]
-#[ignore = "needs a node of a release; run by `.ci/run upgrade` and `.ci/soak upgrade`"]
+#[ignore = "needs a node of a release; run by `.ci/run upgrade`"]
 fn a_cluster_is_upgraded_node_by_node() {
     let _permit = RunPermit::exclusive();
-    let setting = |name| std::env::var(name).unwrap_or_else(|_| panic!("`.ci/run upgrade` sets {name}"));
-    let mut released = Command::new(setting("MUSTER_RELEASED_NODE"));
-    let mut current = Command::new(std::env::current_exe().unwrap());
-    current.args(["--exact", "upgrade::current_node", "--ignored", "--nocapture"]).env(AS_NODE, "1");
+    let mut released = released();
+    let mut current = current("upgrade::current_node");
 
     let mut cluster = Cluster::default();
-    let mut checks = checks_from(&setting("MUSTER_UPGRADE_FROM"));
+    let mut checks = all_checks();
     for name in NAMES {
         cluster.start(name, &mut released, "old");
     }

@@ -1,5 +1,5 @@
-//! The node of the upgrade test. This file is compiled against every release and the current library, so it
-//! uses only the API and the dependencies of 0.1.0.
+//! The node of the upgrade and refusal tests. This file is compiled against 0.1.0, 0.1.4, 0.1.5 and the current
+//! library, so it uses only the API and the dependencies of 0.1.0.
 //!
 //! The node reads one command per line and answers each with one line that starts with `= `. It exits at the end of
 //! its input. From `load` on, it broadcasts and writes to two caches in the background.
@@ -204,7 +204,7 @@ pub(crate) async fn retried<T, F: Future<Output = Result<T, CacheError>>>(call: 
     }
 }
 
-/// Gives some broadcasts a header, which only upgraded nodes can batch.
+/// Gives some broadcasts a header, so that batches have annotations.
 fn options_for(payload: &str) -> BroadcastOptions {
     let header = payload.ends_with(['3', '7']).then(|| ("trace", payload.to_owned()));
     BroadcastOptions::default().headers(header)
@@ -243,7 +243,7 @@ async fn write(label: String, caches: [KeyValue<String, String>; 2], progress: A
     }
 }
 
-/// Stands in for the option `zone` in the releases that lack it.
+/// Stands in for the option `zone` in 0.1.0.
 #[allow(dead_code, reason = "the builder's own method takes precedence")]
 trait WithoutZones: Sized {
     fn zone(self, _label: &str) -> Self {

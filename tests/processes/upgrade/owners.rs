@@ -1,5 +1,4 @@
-//! The partitioned services of the upgrade test's node. This file is compiled against release 0.1.2 too, so it uses
-//! only its API and its dependencies.
+//! The partitioned services of the upgrade test's node.
 //!
 //! A partition's state is a log of words. Each acquire appends `@inherited:label:token`, and each call its payload.
 //! The log thus holds the partition's whole past, as far as the hand-overs have preserved it.

@@ -1,5 +1,4 @@
-//! The part of the upgrade test's node that removes members, which needs release 0.1.4. This file is compiled against
-//! that release too, so it uses only its API and its dependencies.
+//! The part of the upgrade test's node that removes members.
 
 #![allow(clippy::unwrap_used, reason = "a test process")]
 
@@ -10,7 +9,7 @@ use super::{actors, zones};
 const USER: &str = "user";
 const ROOM: &str = "forbidden";
 
-/// Runs the node, with all that release 0.1.4 has.
+/// Runs the node, with all its parts.
 pub(crate) fn run() {
     let mut member = None;
     actors::run(async |node, command| match zones::obey(node, command) {

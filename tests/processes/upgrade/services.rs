@@ -1,5 +1,4 @@
-//! The part of the upgrade test's node that needs release 0.1.1: presence, gaps, times to live, counters and
-//! history. This file is compiled against that release too, so it uses only its API and its dependencies.
+//! The part of the upgrade test's node that uses presence, gaps, times to live, counters and history.
 //!
 //! From `begin` on, the node works in rounds. Each replaces its presence entries, writes a value with a time to
 //! live, increments a counter in both caches and publishes to the history.
@@ -81,7 +80,7 @@ impl Subscriber for GapLog {
     }
 }
 
-/// Runs the node. `later` answers the commands of later releases.
+/// Runs the node. `later` answers the commands of the other parts.
 pub(crate) fn run(mut later: impl AsyncFnMut(&Node, &[&str]) -> Option<String>) {
     let names = |capabilities: Capabilities| capabilities.names().collect::<Vec<_>>().join(" ");
     let mut services = None;

@@ -1,5 +1,4 @@
-//! The part of the upgrade test's node that reports zones, which need release 0.1.4. This file is compiled against that
-//! release too, so it uses only its API and its dependencies. [`node`](super::node) sets the labels.
+//! The part of the upgrade test's node that reports zones. [`node`](super::node) sets the labels.
 
 #![allow(clippy::unwrap_used, reason = "a test process")]
 

@@ -139,6 +139,27 @@ fn different_terms_are_refused_and_both_values_named() {
     assert!(protocol[0].to_string().contains('2') && protocol[0].to_string().contains('1'));
 }
 
+#[test]
+fn an_excluded_incarnation_is_refused_and_its_successor_is_not() {
+    let mut w = World::new(&[peer("a", 1), peer("b", 2)]);
+    w.open(0, 1);
+    w.settle();
+    w.ends[0].exclude(&peer("b", 2), w.now);
+    w.after(0);
+    w.settle();
+    w.now += LinkConfig::default().suspect_after;
+    w.open(1, 0);
+    w.settle();
+    assert_eq!(w.reported[1], [Report::Up(peer("a", 1)), Report::Down(peer("a", 1))]);
+    assert_eq!(w.refused[1], [Refusal::Protocol { theirs: 1, ours: 2 }]);
+    assert_eq!(w.ends[0].excluded_seen_at(&peer("b", 2)), Some(w.now));
+
+    w.ends[1] = Links::new(peer("b", 3), terms(), LinkConfig::default());
+    w.open(1, 0);
+    w.settle();
+    assert!(w.ends[0].is_up(&peer("b", 3)));
+}
+
 /// If such a link formed, one end would accept frames that the other cannot receive.
 #[test]
 fn different_frame_limits_are_refused_and_both_named() {
