@@ -10,7 +10,6 @@ const CHARTS = [
 const ALARMS = new Set(['dropped', 'gaps']);
 const ABSENT = {
   silent: ['warn', 'Not responding', 'It is connected but did not answer in time.'],
-  older: ['idle', 'Connected', 'It runs an older release, which gives no report.'],
   stopped: ['idle', 'Stopped', 'It shut down in order.'],
   lost: ['bad', 'Down', 'Its link was lost without a goodbye.'],
 };
@@ -136,7 +135,7 @@ function age(ms) {
 
 function draw(snapshot) {
   const nodes = snapshot.nodes.filter((node) => node.state !== 'stopped');
-  const serving = nodes.filter((node) => health(node)[0] === 'good' || node.state === 'older').length;
+  const serving = nodes.filter((node) => health(node)[0] === 'good').length;
   document.title = `${snapshot.scope} · Muster`;
   $('scope').textContent = snapshot.scope;
   $('viewpoint').textContent = `As seen from ${snapshot.node}. Charts cover up to the last minute.`;

@@ -10,11 +10,10 @@ use tokio::runtime::Handle;
 
 use super::log::EventLog;
 use crate::driver::Driver;
-use crate::driver::calls::CallError;
 use crate::driver::gather::gather;
 use crate::telemetry::report::Report;
 use crate::types::{NodeId, Peer};
-use crate::wire::calls::{Declined, Service};
+use crate::wire::calls::Service;
 
 /// How long a refresh waits for a peer's report. A frozen node must not freeze the page.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(400);
@@ -47,8 +46,6 @@ enum NodeState {
     Reported(Report),
     /// The node is connected but did not answer in time.
     Silent,
-    /// The node runs a release that gives no report.
-    Older,
     Stopped,
     Lost,
 }
@@ -94,7 +91,6 @@ async fn ask(driver: Arc<Driver>, peer: Peer) -> NodeState {
     let call = driver.call(&peer, Service::Status, Bytes::new(), REPORT_TIMEOUT);
     match tokio::time::timeout(REPORT_TIMEOUT, call).await {
         Ok(Ok(body)) => postcard::from_bytes(&body).map_or(NodeState::Silent, NodeState::Reported),
-        Ok(Err(CallError::Declined(Declined::Unknown))) => NodeState::Older,
         Ok(Err(_)) | Err(_) => NodeState::Silent,
     }
 }

@@ -417,6 +417,7 @@ pub mod troubleshooting {
     //! [broken-link]: crate::guide::failures#one-link-breaks
     //! [crash]: crate::guide::failures#one-node-crashes
     //! [failing-actors]: crate::guide::actors#failing-code
+    //! [older-clusters]: crate::guide::upgrade#older-clusters
     //! [probes]: crate::guide::operations#probes
     //! [recovery]: crate::guide::failures#recovering-without-a-majority
     #![cfg_attr(feature = "tcp-no-provider", doc = "[refusals]: crate::guide::security#refused-connections")]
@@ -434,8 +435,6 @@ pub mod troubleshooting {
 }
 
 pub mod upgrade {
-    //! [recovery]: crate::guide::failures#recovering-without-a-majority
-    //!
     #![doc = include_str!("upgrade.md")]
 }
 

@@ -217,6 +217,8 @@ impl Muster {
     /// `Strong` cache does so only if its voters can decide, and otherwise logs a warning. **If the absent nodes are
     /// still running, both sides accept writes**, and one side's lose when they meet.
     ///
+    /// The call also lets this node serve if it has met only [older nodes](crate::guide::upgrade#older-clusters).
+    ///
     /// Without this call, a cache with `require_majority` that is outside its majority fails its calls with `NoQuorum`.
     /// It also fails [`safe_to_restart`](crate::Health::safe_to_restart), unless none of the survivors had it open, and
     /// so does a service with that option. If the majority survives but all replicas of a partition have crashed, such

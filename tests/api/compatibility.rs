@@ -120,7 +120,7 @@ async fn a_peer_that_lacks_any_capability_but_presence_is_refused() {
         let (a, b) = Scripted::start_unanswered().await;
         b.receive(Lane::Control, &ANSWER, &(all & !(1 << bit)).to_le_bytes()).await;
         let is_presence = bit == 14;
-        assert_eq!(a.view().contains(&peer("b")), is_presence, "without bit {bit}");
+        assert_eq!(a.changes().borrow().view.contains(&peer("b")), is_presence, "without bit {bit}");
         assert_eq!(a.health().serving.to_string().contains("node b is older than 0.1.5"), !is_presence);
     }
 }
@@ -135,7 +135,7 @@ async fn a_peer_without_the_service_is_ignored_until_its_session_ends() {
     b.receive(Lane::Data, &undecodable, &[]).await;
     b.introduce().await;
     sleep(Duration::from_secs(600)).await;
-    assert_eq!((a.view().len(), a.summary().counters.frames_ignored), (1, 0));
+    assert_eq!((a.changes().borrow().view.len(), a.summary().counters.frames_ignored), (1, 0));
     assert_eq!((b.requests(), b.sent.lock().len()), (1, 1), "nothing but the request was sent");
     assert!(!a.health().serving.ok);
 
@@ -143,7 +143,7 @@ async fn a_peer_without_the_service_is_ignored_until_its_session_ends() {
     inbound.peer_down(&peer("b"));
     inbound.peer_up(peer("b"));
     b.introduce().await;
-    assert_eq!((a.view().len(), b.requests()), (2, 2));
+    assert_eq!((a.changes().borrow().view.len(), b.requests()), (2, 2));
     assert!(!a.health().started.to_string().contains("older"));
 }
 

@@ -101,7 +101,7 @@ async fn nodes_that_start_into_an_old_cluster_do_not_vouch_for_each_other() {
     let b = start(&network, "b").await;
     for node in [&a, &b] {
         assert_shut_out(node, &["x", "y"]).await;
-        assert_eq!(node.view().len(), 2);
+        assert_eq!(node.changes().borrow().view.len(), 2);
     }
 }
 
@@ -130,7 +130,7 @@ async fn old_nodes_do_not_disturb_a_running_cluster() {
     let nodes = cluster(&network, ["a", "b"]).await;
     let [a, b] = &nodes;
     let mut member = b.subscribe("room").await.unwrap();
-    let view = a.view();
+    let view = a.changes().borrow().view.clone();
     let mut old = Vec::new();
     for name in ["x", "y", "z"] {
         old.push(start_old(&network, name).await);
@@ -138,7 +138,7 @@ async fn old_nodes_do_not_disturb_a_running_cluster() {
     for number in 0..100 {
         a.broadcast("room", number.to_string()).await.unwrap();
         assert_eq!(next_text(&mut member).await, number.to_string());
-        assert!(a.health().serving.ok && a.view() == view);
+        assert!(a.health().serving.ok && a.changes().borrow().view == view);
         sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(a.status(), Status::Ready);
@@ -146,7 +146,9 @@ async fn old_nodes_do_not_disturb_a_running_cluster() {
     assert!(member.try_recv_or_gap().is_none());
 
     // The old nodes have seen an orderly shutdown, so they wait for nobody.
-    assert!(old.iter().all(|node| node.health().majority.ok && !node.view().contains(a.peer())));
+    assert!(
+        old.iter().all(|node| node.health().majority.ok && !node.changes().borrow().view.contains(a.peer()))
+    );
     drop(old);
     sleep(LONG).await;
     assert!(a.health().started.ok, "{}", a.health().started);
