@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
 
+use encoding_rs::UTF_8;
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
@@ -26,8 +27,10 @@ pub(super) fn for_each<'a, T: Deserialize<'a>>(
     accept: impl FnMut(T) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     // One pass over the body is faster than a check of each string.
-    let text = std::str::from_utf8(body).map_err(malformed)?;
-    let mut json = serde_json::Deserializer::from_str(text.strip_prefix('\u{feff}').unwrap_or(text));
+    let (Cow::Borrowed(text), false) = UTF_8.decode_with_bom_removal(body) else {
+        return Err(malformed("it is not valid UTF-8"));
+    };
+    let mut json = serde_json::Deserializer::from_str(text);
     let mut refusal = None;
     let visitor = ArrayVisitor { accept, refusal: &mut refusal, message: PhantomData };
     let result = json.deserialize_any(visitor).and_then(|()| json.end());
@@ -91,5 +94,19 @@ pub(super) fn payload_of<'a>(
         (Some(payload), None | Some("null")) => Ok(payload),
         (None, Some(json)) => Ok(Data(Cow::Borrowed(json.as_bytes()))),
         _ => Err(Failure::new(Kind::Malformed, "a message needs either `payload` or `json`")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // Catches: a payload whose invalid bytes are replaced and then published.
+    #[test]
+    fn a_body_that_is_not_utf8_is_refused() {
+        for body in [&b"[\"caf\xe9\"]"[..], b"\xef\xbb\xbf[\"\xff\"]", b"\xff\xfe[\0]\0"] {
+            let failure = for_each(body, |text: String| panic!("{text} was accepted")).unwrap_err();
+            assert!(format!("{failure:?}").contains("not valid UTF-8"), "{failure:?}");
+        }
     }
 }

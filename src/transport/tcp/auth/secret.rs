@@ -8,6 +8,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use encoding_rs::{Encoding, UTF_8};
+
 /// Minimum length of a secret, in bytes.
 const MIN_SECRET: usize = 16;
 /// Maximum length of a secret, in bytes.
@@ -114,10 +116,9 @@ impl fmt::Debug for Secret {
 /// Describes the bytes that an editor or a shell probably added to a secret, without revealing the rest.
 fn stray_bytes(secret: &[u8]) -> Vec<&'static str> {
     let Ok(text) = std::str::from_utf8(secret) else {
-        // Random bytes can begin or end with anything. In UTF-16, every second byte of ASCII text is zero.
-        let zeros = secret.iter().filter(|byte| **byte == 0).count();
-        let utf16 = matches!(secret, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && zeros >= secret.len() / 3;
-        return if utf16 { vec!["a UTF-16 byte order mark (BOM) and encoding"] } else { Vec::new() };
+        // Random bytes can begin or end with anything, so the other checks do not apply.
+        let is_utf16 = Encoding::for_bom(secret).is_some_and(|(encoding, _)| encoding != UTF_8);
+        return if is_utf16 { vec!["a UTF-16 byte order mark (BOM)"] } else { Vec::new() };
     };
     let body = text.trim_start_matches('\u{feff}');
     let inner = body.trim();

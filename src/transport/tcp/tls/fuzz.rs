@@ -82,7 +82,7 @@ fn save(plain: &str, form: u8) -> Vec<u8> {
     match form {
         0 => plain.into(),
         1 => format!("\u{feff}{}", plain.replace('\n', "\r\n")).into(),
-        2 => plain.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        2 => format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
         3 => format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_be_bytes).collect(),
         4 => plain.replace('\n', " \t\n  ").into(),
         5 => plain.replace('\n', " ").into(),

@@ -4,6 +4,7 @@
 //! a line or after another boundary, so an authority that was commented out stays untrusted. Errors never quote the
 //! contents, which may be a private key.
 
+use encoding_rs::UTF_8;
 use tokio_rustls::rustls::pki_types::pem::{Error, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -44,7 +45,8 @@ pub(super) fn private_key(input: &[u8]) -> Result<PrivateKeyDer<'static>, TlsErr
 
 /// Removes byte order marks and indentation, and puts each boundary on a line of its own.
 fn normalize(input: &[u8]) -> String {
-    let mut text = decode(input).replace('\u{feff}', "");
+    // A byte order mark can select UTF-16, as Windows PowerShell writes it. Concatenated files have further marks.
+    let mut text = UTF_8.decode(input).0.replace('\u{feff}', "");
     if !text.trim().contains(['\n', '\r']) {
         // one line, as in an environment variable or a JSON string
         text = text.trim().trim_matches(['"', '\'']).replace("\\n", "\n").replace("\\r", "");
@@ -59,16 +61,6 @@ fn normalize(input: &[u8]) -> String {
         }
     }
     normal
-}
-
-/// Decodes UTF-8, or UTF-16 as Windows PowerShell writes it.
-fn decode(input: &[u8]) -> String {
-    let unit: fn([u8; 2]) -> u16 = match input {
-        [0xff, 0xfe, ..] | [b'-', 0, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] | [0, b'-', ..] => u16::from_be_bytes,
-        _ => return String::from_utf8_lossy(input).into_owned(),
-    };
-    String::from_utf16_lossy(&input.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
 }
 
 /// Explains why the normalized `text` of `input` has no `wanted` item.
@@ -87,7 +79,9 @@ fn diagnose(wanted: &str, input: &[u8], text: &str, error: &Error) -> String {
         (Error::NoItemsFound, None) if text.starts_with(ENCODED_TWICE) => {
             "the input is base64-encoded PEM; decode it with `base64 -d`".into()
         }
-        (Error::NoItemsFound, None) => "expected PEM text with a -----BEGIN line".into(),
+        (Error::NoItemsFound, None) => {
+            "expected PEM text with a -----BEGIN line, in UTF-8 or in UTF-16 with a byte order mark".into()
+        }
         _ => return "a PEM section is not valid base64".into(),
     };
     format!("no {wanted} found: {cause}")

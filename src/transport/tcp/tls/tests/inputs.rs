@@ -65,7 +65,7 @@ fn an_authority_used_as_a_node_certificate_is_named_as_the_cause() {
     assert!(error.contains("it is an authority's certificate (CA:TRUE)"), "{error}");
 }
 
-// Catches: refusing the file names of a Kubernetes secret, or preferring them to the released ones.
+// Catches: refusing the file names of a Kubernetes secret, or preferring them to `ca.pem`, `cert.pem` and `key.pem`.
 #[test]
 fn a_directory_loads_under_each_usual_set_of_names() {
     let ca = authority("cluster");
@@ -97,14 +97,13 @@ fn pem_loads_however_it_was_saved() {
         text.encode_utf16().flat_map(unit).collect()
     }
     type Save = fn(&str) -> Vec<u8>;
-    let forms: [(&str, Save); 12] = [
+    let forms: [(&str, Save); 11] = [
         ("BOM", |pem| format!("\u{feff}{pem}").into()),
         ("a BOM in each part", |pem| pem.replace("-----BEGIN", "\u{feff}-----BEGIN").into()),
         ("CRLF", |pem| pem.replace('\n', "\r\n").into()),
         ("CR", |pem| pem.replace('\n', "\r").into()),
         ("UTF-16LE", |pem| utf16(&format!("\u{feff}{pem}"), u16::to_le_bytes)),
         ("UTF-16BE", |pem| utf16(&format!("\u{feff}{pem}"), u16::to_be_bytes)),
-        ("UTF-16 without a BOM", |pem| utf16(pem, u16::to_le_bytes)),
         ("indented", |pem| format!("  {}", pem.replace('\n', " \t\n  ")).into()),
         ("no final newlines", |pem| pem.replace("-----\n-----", "----------").trim().into()),
         ("spaces for newlines", |pem| pem.replace('\n', " ").into()),
@@ -141,7 +140,7 @@ fn an_unusable_key_or_certificate_is_diagnosed() {
     let ca = authority("cluster");
     let (cert, key) = with_name(&ca, dns("a"));
     let legacy = "KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n";
-    let keys: [(Vec<u8>, &str); 9] = [
+    let keys: [(Vec<u8>, &str); 10] = [
         (key.replace("PRIVATE", "ENCRYPTED PRIVATE").into(), "is encrypted"),
         (key.replace("PRIVATE", "EC PRIVATE").replacen("KEY-----\n", legacy, 1).into(), "is encrypted"),
         (key.replace("PRIVATE", "OPENSSH PRIVATE").into(), "is OPENSSH PRIVATE KEY"),
@@ -150,6 +149,7 @@ fn an_unusable_key_or_certificate_is_diagnosed() {
         (BASE64_STANDARD.encode(&key).into(), "base64-encoded PEM"),
         (key[..100].into(), "truncated"),
         (key.replacen("\nM", "\n?", 1).into(), "not valid base64"),
+        (key.encode_utf16().flat_map(u16::to_le_bytes).collect(), "UTF-16 with a byte order mark"),
         ("\n".into(), "empty"),
     ];
     for (input, cause) in keys {

@@ -213,7 +213,7 @@ async fn a_certificate_with_the_wrong_key_usage_is_refused() {
         params.subject_alt_names.push(dns("a"));
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::CodeSigning];
     });
-    // Skip the check at load time, which a 0.1.0 peer does not have.
+    // Skip the check at load time, so that the peer has to refuse the certificate.
     let a = named_dns(&ca, "a");
     let provider = builder::default_provider().unwrap();
     let unchecked = Credentials::parse(ca.pem().as_bytes(), cert.as_bytes(), key.as_bytes(), provider);
