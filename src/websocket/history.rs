@@ -18,12 +18,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
+use tokio::task::JoinSet;
 
 use super::connection::{Connection, State};
 use super::entering::Entering;
 use super::feed_reader::{self, Audience};
 use super::hubs::{Hub, Hubs};
-use super::layer::{Layer, OwnedTask};
+use super::layer::Layer;
 use super::state::{Account, Close, Encoding};
 use super::{ClientError, Event};
 use crate::history::{History, HistoryEvent, HistorySubscription, Position, Start};
@@ -62,7 +63,7 @@ struct Live {
 /// The guard of one follower. The room holds it, and only that follower may queue the room's messages.
 pub(super) struct Following {
     number: u64,
-    _task: OwnedTask,
+    _task: JoinSet<()>,
 }
 
 pub(super) async fn follow(
@@ -77,7 +78,7 @@ pub(super) async fn follow(
     let subscription = history.subscribe(group.clone(), start).await?;
     let first = layer.encoder.event(Event::Following { group: &group, position: subscription.position() });
     let feed = layer.feeds.get_or_start((history.config().name.clone(), group.clone()), |feed| {
-        OwnedTask::spawn(&layer.muster, run_feed(feed, layer.clone(), history.clone(), group.clone()))
+        layer.spawn(run_feed(feed, layer.clone(), history.clone(), group.clone()))
     });
     let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
     let follower = Follower {
@@ -89,7 +90,7 @@ pub(super) async fn follow(
     };
     // The task must not queue a message before the first event, and the room needs the task's guard for that.
     let (begin, begun) = oneshot::channel();
-    let task = OwnedTask::spawn(&layer.muster, follower.run(begun));
+    let task = layer.spawn(follower.run(begun));
     let mut following = Some(Following { number, _task: task });
     entering.commit(
         |guards| std::mem::swap(&mut guards.following, &mut following),

@@ -5,7 +5,8 @@ use std::hash::Hash;
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
 
-use super::layer::OwnedTask;
+use tokio::task::JoinSet;
+
 use crate::runtime::sync::Mutex;
 
 type Table<K, T> = Mutex<HashMap<K, Weak<Hub<K, T>>>>;
@@ -17,7 +18,7 @@ pub(super) struct Hub<K: Eq + Hash, T> {
     key: K,
     table: Arc<Table<K, T>>,
     value: Arc<T>,
-    _task: OwnedTask,
+    _task: JoinSet<()>,
 }
 
 impl<K: Eq + Hash, T> Default for Hubs<K, T> {
@@ -28,7 +29,7 @@ impl<K: Eq + Hash, T> Default for Hubs<K, T> {
 
 impl<K: Eq + Hash + Clone, T: Default> Hubs<K, T> {
     /// Returns the hub of `key`. If there is none, `start` spawns the task of a new one.
-    pub(super) fn get_or_start(&self, key: K, start: impl FnOnce(Arc<T>) -> OwnedTask) -> Arc<Hub<K, T>> {
+    pub(super) fn get_or_start(&self, key: K, start: impl FnOnce(Arc<T>) -> JoinSet<()>) -> Arc<Hub<K, T>> {
         let mut table = self.0.lock();
         if let Some(hub) = table.get(&key).and_then(Weak::upgrade) {
             // Before `start` is dropped, with whatever it has captured.

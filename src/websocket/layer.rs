@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
+use tokio::task::JoinSet;
 
 use super::SocketOptions;
 use super::admission::{Admission, Stage};
@@ -26,22 +26,7 @@ pub(super) struct Layer {
     #[cfg(feature = "presence")]
     pub(super) rosters: super::presence::Rosters,
     pub(super) writers: Writers,
-    _tasks: Vec<OwnedTask>,
-}
-
-/// A task that is aborted when this is dropped.
-pub(super) struct OwnedTask(AbortHandle);
-
-impl OwnedTask {
-    pub(super) fn spawn(muster: &Muster, task: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(muster.driver().runtime.spawn(task).abort_handle())
-    }
-}
-
-impl Drop for OwnedTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+    _tasks: JoinSet<()>,
 }
 
 impl Layer {
@@ -51,10 +36,10 @@ impl Layer {
         let workers = driver.runtime.metrics().num_workers().max(1);
         let writers = Writers::new(workers);
         Arc::new_cyclic(|this| {
-            let mut tasks =
-                vec![OwnedTask::spawn(muster, close_with_scope(this.clone(), driver.state.subscribe()))];
+            let mut tasks = JoinSet::new();
+            tasks.spawn_on(close_with_scope(this.clone(), driver.state.subscribe()), &driver.runtime);
             for task in writers.tasks(driver, options.write_interval) {
-                tasks.push(OwnedTask::spawn(muster, task));
+                tasks.spawn_on(task, &driver.runtime);
             }
             Self {
                 muster: muster.clone(),
@@ -70,6 +55,14 @@ impl Layer {
                 _tasks: tasks,
             }
         })
+    }
+
+    /// Spawns a task that is aborted when the result is dropped.
+    #[cfg(any(feature = "history", feature = "presence"))]
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinSet<()> {
+        let mut tasks = JoinSet::new();
+        tasks.spawn_on(task, &self.muster.driver().runtime);
+        tasks
     }
 
     pub(super) fn now(&self) -> Time {

@@ -1,5 +1,7 @@
 //! Decides which web pages may connect.
 
+use axum::http::Uri;
+
 use crate::config::ConfigError;
 
 const ANY: &str = "*";
@@ -15,7 +17,7 @@ impl Origins {
 
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         // Browsers send `null` for a local file or a sandboxed frame.
-        let is_valid = |origin: &str| origin == ANY || origin == "null" || split(origin).is_some();
+        let is_valid = |origin: &str| origin == ANY || origin == "null" || Origin::parse(origin).is_some();
         match self.0.iter().find(|origin| !is_valid(origin)) {
             None => Ok(()),
             Some(origin) => Err(ConfigError::OutOfRange {
@@ -31,26 +33,75 @@ impl Origins {
         if self.0.iter().any(|listed| listed == ANY || listed == origin) {
             return true;
         }
-        let Some((scheme, authority)) = split(origin) else { return false };
-        let is_same = |(listed_scheme, listed_authority): (&str, &str)| {
-            listed_scheme.eq_ignore_ascii_case(scheme) && listed_authority.eq_ignore_ascii_case(authority)
-        };
-        self.0.iter().filter_map(|listed| split(listed)).any(is_same)
-            || hosts.any(|host| without_default_port(scheme, host).eq_ignore_ascii_case(authority))
+        let Some(origin) = Origin::parse(origin) else { return false };
+        self.0.iter().filter_map(|listed| Origin::parse(listed)).any(|listed| listed == origin)
+            || hosts.any(|host| without_default_port(&origin.scheme, host).eq_ignore_ascii_case(&origin.host))
     }
 }
 
-/// Returns the scheme of an origin, and its host with any port but the scheme's default.
-fn split(origin: &str) -> Option<(&str, &str)> {
-    let (scheme, authority) = origin.strip_suffix('/').unwrap_or(origin).split_once("://")?;
-    let consists_of = |text: &str, others: &str| {
-        !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
-    };
-    let is_valid = consists_of(scheme, "+-.") && consists_of(authority, "-._:[]");
-    is_valid.then(|| (scheme, without_default_port(scheme, authority)))
+/// An origin in lower case.
+#[derive(PartialEq)]
+struct Origin {
+    scheme: String,
+    /// Includes any port but the scheme's default.
+    host: String,
+}
+
+impl Origin {
+    /// Returns `None` unless `text` is a scheme and one host, with at most a port and a final slash.
+    fn parse(text: &str) -> Option<Self> {
+        let uri: Uri = text.to_ascii_lowercase().parse().ok()?;
+        let scheme = uri.scheme_str()?;
+        let host = uri.authority()?.as_str();
+        // A URI may have a user name, a query or a fragment. A wildcard or a list would be a host that never matches.
+        if scheme.is_empty() || uri.path() != "/" || text.contains(['@', '?', '#', '*', ',', ';']) {
+            return None;
+        }
+        Some(Self { scheme: scheme.to_owned(), host: without_default_port(scheme, host).to_owned() })
+    }
 }
 
 fn without_default_port<'a>(scheme: &str, authority: &'a str) -> &'a str {
-    let port = if scheme.eq_ignore_ascii_case("https") { ":443" } else { ":80" };
+    let port = if scheme == "https" { ":443" } else { ":80" };
     authority.strip_suffix(port).unwrap_or(authority)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listed_origin_allows_its_pages() {
+        for (listed, sent) in [
+            ("Capacitor://LocalHost/", "capacitor://localhost"),
+            ("chrome-extension://abcdef/", "chrome-extension://abcdef"),
+            ("http://[::1]:80", "http://[::1]"),
+            ("http://my_app:3000/", "http://my_app:3000"),
+        ] {
+            let origins = Origins(vec![listed.into()]);
+            origins.validate().unwrap();
+            assert!(origins.allows(sent, std::iter::empty()), "{listed}");
+            assert!(!origins.allows(&format!("{sent}0"), std::iter::empty()), "{listed}");
+        }
+    }
+
+    #[test]
+    fn anything_more_or_less_than_an_origin_is_refused() {
+        for text in [
+            "",
+            "a.example:443",
+            "://a.example",
+            "https://",
+            "https://a.example//",
+            "https://user@a.example",
+            "https://a.example?query",
+            "https://a.example/#fragment",
+            "https://a.example,b.example",
+            "https://a.example ",
+            "https://caf\u{e9}.example",
+        ] {
+            assert!(Origins(vec![text.into()]).validate().is_err(), "{text}");
+            assert!(!Origins::default().allows(text, ["a.example"].into_iter()), "{text}");
+        }
+    }
 }

@@ -18,7 +18,7 @@ use super::ClientError;
 use super::connection::{Connection, State};
 use super::entering::Entering;
 use super::hubs::{Hub, Hubs};
-use super::layer::{Layer, OwnedTask};
+use super::layer::Layer;
 use crate::presence::{PresenceError, Tracked, WatchOptions, Watcher};
 use crate::runtime::sync::Mutex;
 use crate::types::Group;
@@ -121,9 +121,9 @@ pub(super) async fn watch(
     // Starting a watcher also brings the room's earlier one up to date. This one is dropped if there is one.
     let options = WatchOptions::default().leave_delay(layer.options.leave_delay);
     let watcher = layer.muster.presence(group.clone()).watch_with(options).await?;
-    let hub = layer.rosters.get_or_start(group.clone(), |requests| {
-        OwnedTask::spawn(&layer.muster, run(requests, layer.clone(), watcher))
-    });
+    let hub = layer
+        .rosters
+        .get_or_start(group.clone(), |requests| layer.spawn(run(requests, layer.clone(), watcher)));
     let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
     let mut watching = Some(Watching { number, hub: hub.clone() });
     entering.commit(

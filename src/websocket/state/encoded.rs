@@ -3,14 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use tungstenite::protocol::frame::FrameHeader;
+use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
+
 use crate::websocket::Frame;
 
-/// The first byte of an unfragmented frame of each kind (RFC 6455, section 5.2).
-const TEXT: u8 = 0x81;
-const BINARY: u8 = 0x82;
-const CLOSE: u8 = 0x88;
-const PING: u8 = 0x89;
-const PONG: u8 = 0x8a;
 /// A control frame holds 125 bytes, and a close code takes two of them.
 const MAX_REASON_LEN: usize = 123;
 
@@ -53,29 +50,29 @@ impl Drop for Counted {
 impl Encoded {
     pub(crate) fn data(frame: &Frame, memory: &Arc<Memory>) -> Self {
         let bytes = match frame {
-            Frame::Text(text) => with_header(TEXT, text.as_bytes()),
-            Frame::Binary(bytes) => with_header(BINARY, bytes),
+            Frame::Text(text) => with_header(OpCode::Data(Data::Text), text.as_bytes()),
+            Frame::Binary(bytes) => with_header(OpCode::Data(Data::Binary), bytes),
         };
         memory.resize(0, bytes.capacity() + size_of::<Counted>());
         Self(Arc::new(Counted { bytes, memory: Some(memory.clone()) }))
     }
 
     pub(super) fn ping() -> Self {
-        Self::control(PING, &[])
+        Self::control(Control::Ping, &[])
     }
 
     pub(super) fn pong(payload: &[u8]) -> Self {
-        Self::control(PONG, payload)
+        Self::control(Control::Pong, payload)
     }
 
     /// Creates a close frame. A reason that does not fit is cut short.
     pub(super) fn close(code: u16, reason: &str) -> Self {
         let reason = prefix(reason, MAX_REASON_LEN);
-        Self::control(CLOSE, &[&code.to_be_bytes(), reason.as_bytes()].concat())
+        Self::control(Control::Close, &[&code.to_be_bytes(), reason.as_bytes()].concat())
     }
 
-    fn control(kind: u8, payload: &[u8]) -> Self {
-        Self(Arc::new(Counted { bytes: with_header(kind, payload), memory: None }))
+    fn control(kind: Control, payload: &[u8]) -> Self {
+        Self(Arc::new(Counted { bytes: with_header(OpCode::Control(kind), payload), memory: None }))
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
@@ -88,20 +85,12 @@ pub(crate) fn prefix(text: &str, max_len: usize) -> &str {
     (0..=max_len.min(text.len())).rev().find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
-fn with_header(kind: u8, payload: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(10 + payload.len());
-    bytes.push(kind);
-    match u16::try_from(payload.len()) {
-        Ok(len @ ..126) => bytes.push(len as u8),
-        Ok(len) => {
-            bytes.push(126);
-            bytes.extend(len.to_be_bytes());
-        }
-        Err(_) => {
-            bytes.push(127);
-            bytes.extend((payload.len() as u64).to_be_bytes());
-        }
-    }
+/// Returns an unfragmented, unmasked frame.
+fn with_header(opcode: OpCode, payload: &[u8]) -> Vec<u8> {
+    let header = FrameHeader { opcode, ..FrameHeader::default() };
+    let len = payload.len() as u64;
+    let mut bytes = Vec::with_capacity(header.len(len) + payload.len());
+    let _infallible = header.format(len, &mut bytes);
     bytes.extend_from_slice(payload);
     bytes
 }
