@@ -1,16 +1,16 @@
 //! Sends a history's messages to the clients that follow it.
 //!
-//! A room's *feed* is one subscription on this node. It encodes each message once, and queues it for all *live*
+//! A room's *dispatcher* has one subscription on this node. It encodes each message once, and queues it for all *live*
 //! followers. Any other follower is *catching up*: its own task reads a subscription of its own, as fast as its client.
 //!
 //! ```text
-//!   follow ──▶ catching up ── reaches the feed's position ──▶ live
-//!                   ▲                                          │
-//!                   └───────────── its queue is full ──────────┘
+//!   follow ──▶ catching up ── reaches the dispatcher's position ──▶ live
+//!                   ▲                                                │
+//!                   └──────────────── its queue is full ─────────────┘
 //! ```
 //!
-//! A follower changes sides only under the feed's lock and at the feed's position, so it neither skips nor repeats a
-//! message.
+//! A follower changes sides only under the dispatcher's lock and at the dispatcher's position, so it neither skips nor
+//! repeats a message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,10 +22,10 @@ use tokio::task::JoinSet;
 
 use super::connection::{Connection, State};
 use super::entering::Entering;
-use super::feed_reader::{self, Audience};
 use super::hubs::{Hub, Hubs};
 use super::layer::Layer;
 use super::state::{Account, Close, Encoding};
+use super::subscription_reader::{self, Audience};
 use super::{ClientError, Event};
 use crate::history::{History, HistoryEvent, HistorySubscription, Position, Start};
 use crate::runtime::sync::Mutex;
@@ -35,12 +35,12 @@ use crate::types::Group;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The name of a history, and a group.
-type FeedKey = (String, Group);
+type DispatcherKey = (String, Group);
 
-pub(super) type Feeds = Hubs<FeedKey, Feed>;
+pub(super) type Dispatchers = Hubs<DispatcherKey, Dispatcher>;
 
 #[derive(Default)]
-pub(super) struct Feed {
+pub(super) struct Dispatcher {
     followers: Mutex<LiveFollowers>,
     /// Notified when the position has changed.
     advanced: Notify,
@@ -48,7 +48,7 @@ pub(super) struct Feed {
 
 #[derive(Default)]
 struct LiveFollowers {
-    /// The position that all of them have reached. `None` until the feed has subscribed.
+    /// The position that all of them have reached. `None` until the dispatcher has subscribed.
     position: Option<Position>,
     /// By the follower's number.
     live: BTreeMap<u64, Live>,
@@ -77,20 +77,21 @@ pub(super) async fn follow(
     let entering = Entering::begin(connection, &group).await?;
     let subscription = history.subscribe(group.clone(), start).await?;
     let first = layer.encoder.event(Event::Following { group: &group, position: subscription.position() });
-    let feed = layer.feeds.get_or_start((history.config().name.clone(), group.clone()), |feed| {
-        layer.spawn(run_feed(feed, layer.clone(), history.clone(), group.clone()))
-    });
+    let dispatcher =
+        layer.dispatchers.get_or_start((history.config().name.clone(), group.clone()), |dispatcher| {
+            layer.spawn(run_dispatcher(dispatcher, layer.clone(), history.clone(), group.clone()))
+        });
     let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
-    let follower = Follower {
+    let task = FollowTask {
         connection: connection.clone(),
         history: history.clone(),
         group: group.clone(),
-        feed,
+        dispatcher,
         number,
     };
     // The task must not queue a message before the first event, and the room needs the task's guard for that.
     let (begin, begun) = oneshot::channel();
-    let task = layer.spawn(follower.run(begun));
+    let task = layer.spawn(task.run(begun));
     let mut following = Some(Following { number, _task: task });
     entering.commit(
         |guards| std::mem::swap(&mut guards.following, &mut following),
@@ -122,35 +123,35 @@ async fn subscribe(history: &History, group: &Group, start: Start) -> Option<Box
     }
 }
 
-/// Until the feed has a position, and after it has ended, each follower reads by itself.
-async fn run_feed(feed: Arc<Feed>, layer: Arc<Layer>, history: History, group: Group) {
+/// Until the dispatcher has a position, and after it has ended, each follower reads by itself.
+async fn run_dispatcher(dispatcher: Arc<Dispatcher>, layer: Arc<Layer>, history: History, group: Group) {
     let Some(subscription) = subscribe(&history, &group, Start::Now).await else { return };
-    feed.followers.lock().position = Some(subscription.position());
-    feed.advanced.notify_waiters();
-    feed_reader::run(subscription, Room { feed: feed.clone(), layer, group }).await;
-    let followers = std::mem::take(&mut *feed.followers.lock());
+    dispatcher.followers.lock().position = Some(subscription.position());
+    dispatcher.advanced.notify_waiters();
+    subscription_reader::run(subscription, Room { dispatcher: dispatcher.clone(), layer, group }).await;
+    let followers = std::mem::take(&mut *dispatcher.followers.lock());
     drop(followers);
 }
 
 /// The live followers of one room.
 struct Room {
-    feed: Arc<Feed>,
+    dispatcher: Arc<Dispatcher>,
     layer: Arc<Layer>,
     group: Group,
 }
 
 impl Audience for Room {
     fn len(&self) -> usize {
-        self.feed.followers.lock().live.len()
+        self.dispatcher.followers.lock().live.len()
     }
 
     fn deliver(&self, event: &HistoryEvent) {
         let encoding = encode(&self.layer, &self.group, event);
-        self.feed.deliver(&self.group, &encoding, event.position());
+        self.dispatcher.deliver(&self.group, &encoding, event.position());
     }
 }
 
-impl Feed {
+impl Dispatcher {
     /// Queues an event for the live followers, and pauses those that have no space.
     fn deliver(&self, group: &Group, encoding: &Encoding, position: Position) {
         let mut followers = self.followers.lock();
@@ -180,15 +181,15 @@ impl Feed {
 }
 
 /// The state of a follower's task.
-struct Follower {
+struct FollowTask {
     connection: Arc<Connection>,
     history: History,
     group: Group,
-    feed: Arc<Hub<FeedKey, Feed>>,
+    dispatcher: Arc<Hub<DispatcherKey, Dispatcher>>,
     number: u64,
 }
 
-impl Follower {
+impl FollowTask {
     async fn run(self, begun: oneshot::Receiver<Box<HistorySubscription>>) {
         let Ok(subscription) = begun.await else { return };
         self.follow(subscription).await;
@@ -206,15 +207,15 @@ impl Follower {
         }
     }
 
-    /// Reads until the follower is live. Returns the receiver of the position at which the feed pauses it again.
+    /// Reads until the follower is live. Returns the receiver of the position at which the dispatcher pauses it again.
     async fn catch_up(
         &self,
         mut subscription: Box<HistorySubscription>,
     ) -> Option<oneshot::Receiver<Position>> {
         loop {
             self.connection.until_space(Account::History).await.ok()?;
-            // This subscription can be ahead of the feed's, so the feed's progress is a reason to try again too.
-            let advanced = self.feed.advanced.notified();
+            // This subscription can be ahead of the dispatcher, whose progress is therefore a reason to try again too.
+            let advanced = self.dispatcher.advanced.notified();
             if let Some(paused) = self.go_live(subscription.position()) {
                 return Some(paused);
             }
@@ -227,7 +228,7 @@ impl Follower {
     }
 
     fn go_live(&self, position: Position) -> Option<oneshot::Receiver<Position>> {
-        let mut followers = self.feed.followers.lock();
+        let mut followers = self.dispatcher.followers.lock();
         if followers.position != Some(position) {
             return None;
         }
@@ -251,9 +252,9 @@ impl Follower {
     }
 }
 
-impl Drop for Follower {
+impl Drop for FollowTask {
     fn drop(&mut self) {
-        let live = self.feed.followers.lock().live.remove(&self.number);
+        let live = self.dispatcher.followers.lock().live.remove(&self.number);
         drop(live);
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct Layer {
     pub(super) metrics: Arc<Metrics>,
     pub(super) admission: Admission,
     #[cfg(feature = "history")]
-    pub(super) feeds: super::history::Feeds,
+    pub(super) dispatchers: super::history::Dispatchers,
     #[cfg(feature = "presence")]
     pub(super) rosters: super::presence::Rosters,
     pub(super) writers: Writers,
@@ -48,7 +48,7 @@ impl Layer {
                 metrics,
                 admission: Admission::default(),
                 #[cfg(feature = "history")]
-                feeds: Default::default(),
+                dispatchers: Default::default(),
                 #[cfg(feature = "presence")]
                 rosters: Default::default(),
                 writers,

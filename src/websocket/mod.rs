@@ -79,6 +79,12 @@
 // `sockets` admits a client (`admission`, `upgrade`) and starts its `task`, which reads the stream and polls the
 // handler. `state` makes all decisions about one client, and `connection` holds that state under a lock. The router's
 // fan-out, `history` and `presence` add frames to its queue, and a `writer` empties the queues of many clients.
+//
+// The order of the locks. A thread that holds one takes only those of a later line.
+// 1. `Dispatcher::followers`, `SharedStream` (a poll can wake the connection), `OwnEntry::tracked` (held across a call
+//    into presence)
+// 2. `Connection::locked`
+// 3. `Requests::pending`, `Writer::list`, `Admission::clients`, `Reader::slot`, the table of `Hubs`
 mod admission;
 mod client;
 mod connection;
@@ -86,8 +92,6 @@ mod encoder;
 mod entering;
 mod error;
 mod event;
-#[cfg(feature = "history")]
-mod feed_reader;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
 mod guards;
@@ -108,6 +112,8 @@ mod rests;
 mod sockets;
 mod state;
 mod stream;
+#[cfg(feature = "history")]
+mod subscription_reader;
 mod task;
 mod upgrade;
 mod writer;

@@ -213,9 +213,9 @@ async fn a_reply_does_not_delay_the_next_message() {
     }
 }
 
-// Catches: a feed that leaves the rest of a burst, or the messages of a large room, to no thread.
+// Catches: a dispatcher that leaves the rest of a burst, or the messages of a large room, to no thread.
 #[tokio::test(start_paused = true)]
-async fn a_feed_delivers_more_than_a_waking_thread_may() {
+async fn a_dispatcher_delivers_more_than_a_waking_thread_may() {
     for (followers, messages) in [(3, 600), (300, 3)] {
         let (node, sockets) = lone_node(SocketOptions::default()).await;
         let history = node.history("rooms").await.unwrap();

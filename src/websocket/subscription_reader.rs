@@ -1,4 +1,4 @@
-//! Reads the subscription of a room's feed.
+//! Reads the subscription of a room's dispatcher.
 //!
 //! The messages of a small room are read on the thread that brings them, as a broadcast's are. That saves waking a
 //! task, and lets a publisher's own message share a write with its confirmation. The task does all other work.
