@@ -3,11 +3,11 @@
 //! The client's task, its writer, the fan-outs and the handler all come through [`Connection::update`]. Wakers, guards,
 //! the encoder and the stream can run the application's code, so none of them is touched under the lock.
 
+use std::hint::black_box;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
-use branches::prefetch_read_data;
 use tokio::sync::Notify;
 
 use super::guards::Guards;
@@ -21,8 +21,6 @@ use crate::driver::random_seed;
 use crate::node::Time;
 use crate::runtime::sync::Mutex;
 use crate::types::{Group, MemberId};
-
-const CACHE_LINE: usize = 64;
 
 pub(super) type State = ClientState<Guards>;
 
@@ -172,16 +170,6 @@ impl Connection {
         }
     }
 
-    /// Begins to load all of the client's memory into the processor's cache. This stalls until the page's address has
-    /// been translated, so [`SocketMember::prefetch`] should do that first, for several clients at once.
-    pub(super) fn prefetch_all(&self) {
-        // The reference counts come before the value.
-        let start = std::ptr::from_ref(self).cast::<u8>().wrapping_sub(2 * size_of::<usize>());
-        for offset in (0..size_of::<Self>() + CACHE_LINE).step_by(CACHE_LINE) {
-            prefetch_read_data::<u8, 0>(start.wrapping_add(offset));
-        }
-    }
-
     /// Takes the writer's turn. Returns the time at which to call again, if the client must rest.
     pub(super) fn write(self: &Arc<Self>, batch: &mut Batch, listed: Listed, now: Time) -> Option<Time> {
         match self.update(|state, _| state.begin_write(batch, listed)) {
@@ -221,11 +209,10 @@ impl Wake for Connection {
 
 impl SocketMember for Connection {
     fn prefetch(&self) {
-        prefetch_read_data::<Self, 0>(self);
+        black_box(self.locked.prefetch());
     }
 
     fn offer(&self, message: &Message) -> Offer {
-        self.prefetch_all();
         let encoding = self.layer.encoder.message(message);
         let is_queued = self.update(|state, limits| state.offer_broadcast(message, encoding, limits));
         if is_queued { Offer::Accepted } else { Offer::Dropped(1) }

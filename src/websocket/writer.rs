@@ -168,11 +168,7 @@ impl Task {
                 connection.prefetch();
             }
             let now = self.driver.now();
-            for _ in 0..count {
-                let Some(connection) = clients.next() else { break };
-                if let Some(next) = clients.as_slice().first() {
-                    next.prefetch_all();
-                }
+            for connection in clients.by_ref().take(count) {
                 if let Some(until) = connection.write(&mut self.batch, listed, now) {
                     self.rests.add(connection, until);
                 }
