@@ -1,30 +1,27 @@
 //! Runs the serde code of states on the library's own threads.
 //!
 //! That code can be slow, and the runtime's threads serve the links. The application may fill Tokio's blocking pool, and
-//! may make each round of the scheduler take milliseconds. So the *workers* take their jobs from a queue, and wait for
-//! neither. A *supervisor* thread adds a worker at intervals while jobs wait, so that a slow job holds up no other.
+//! may make each round of the scheduler take milliseconds. So the jobs run in the blocking pool of a private runtime,
+//! and wait for neither.
 
-use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, PoisonError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::runtime::panics::catch;
 use crate::runtime::sync::Mutex;
 
-/// The most workers, unless there are more cores.
-const MAX_WORKERS: usize = 32;
-/// The interval at which workers are added, and the time from which a job counts as slow.
-const SLOW: Duration = Duration::from_millis(20);
-/// The time after which a worker without a job ends.
+/// The most threads, unless there are more cores.
+const MAX_THREADS: usize = 32;
+/// The time after which a thread without a job ends.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// One worker while the jobs are quick, and none while there are no jobs.
+/// A thread for each job, up to a limit, and none while there are no jobs.
 pub(super) struct Threads {
     pool: Arc<Pool>,
     /// Leads to the task that wakes the callers. A busy runtime takes only one wake-up from other threads for every few
@@ -44,13 +41,15 @@ impl Threads {
             }
         });
         let cores = thread::available_parallelism().map_or(1, usize::from);
-        let pool = Pool {
-            runtime: runtime.clone(),
-            max_workers: cores.max(MAX_WORKERS),
-            state: Mutex::default(),
-            has_job: Condvar::new(),
-            is_done: Condvar::new(),
-        };
+        let private = Builder::new_current_thread()
+            .max_blocking_threads(cores.max(MAX_THREADS))
+            .thread_keep_alive(IDLE_TIMEOUT)
+            .thread_name("muster-states")
+            .build();
+        #[allow(clippy::expect_used, reason = "only the I/O driver can fail to start")]
+        let private = Some(private.expect("a runtime without I/O failed to start"));
+        let pool =
+            Pool { application: runtime.clone(), private, state: Mutex::default(), is_done: Condvar::new() };
         Self { pool: Arc::new(pool), results }
     }
 
@@ -69,54 +68,36 @@ impl Threads {
     }
 }
 
+/// Each job keeps the pool alive, so the private runtime stops after the last one.
 struct Pool {
-    runtime: Handle,
-    max_workers: usize,
+    application: Handle,
+    /// `None` only during the drop. Nothing drives its scheduler.
+    private: Option<Runtime>,
     state: Mutex<State>,
-    has_job: Condvar,
     /// Notified when the last unfinished job ends.
     is_done: Condvar,
 }
 
 #[derive(Default)]
 struct State {
-    waiting: VecDeque<Job>,
     /// The number of jobs that wait or run.
     unfinished: usize,
-    /// The number of jobs that workers have ever taken.
-    taken: u64,
-    workers: usize,
-    has_supervisor: bool,
     holds_clock: bool,
 }
 
 impl Pool {
     fn push(self: &Arc<Self>, job: Job) {
+        let Some(private) = &self.private else { return };
         let mut state = self.state.lock();
-        state.waiting.push_back(job);
         state.unfinished += 1;
-        let had_supervisor = std::mem::replace(&mut state.has_supervisor, true);
         let held_clock = std::mem::replace(&mut state.holds_clock, true);
         drop(state);
-        self.has_job.notify_one();
         if !held_clock {
             let pool = self.clone();
-            drop(self.runtime.spawn_blocking(move || pool.hold_clock()));
+            drop(self.application.spawn_blocking(move || pool.hold_clock()));
         }
-        if !had_supervisor && !self.spawn(Self::supervise) {
-            self.state.lock().has_supervisor = false;
-            self.work_here();
-        }
-    }
-
-    /// Returns `false` if the system refuses another thread.
-    fn spawn(self: &Arc<Self>, body: fn(&Arc<Self>)) -> bool {
         let pool = self.clone();
-        let spawned = thread::Builder::new().name("muster-states".into()).spawn(move || {
-            let _entered = pool.runtime.enter();
-            body(&pool);
-        });
-        spawned.is_ok()
+        drop(private.spawn_blocking(move || pool.finish(job)));
     }
 
     /// Returns once all jobs have ended. Tokio advances a paused clock unless a blocking task is pending, so a test's
@@ -126,56 +107,9 @@ impl Pool {
         done.unwrap_or_else(PoisonError::into_inner).holds_clock = false;
     }
 
-    /// Adds workers while jobs wait. Returns once neither is left.
-    fn supervise(self: &Arc<Self>) {
-        loop {
-            let mut state = self.state.lock();
-            if state.waiting.is_empty() && state.workers == 0 {
-                state.has_supervisor = false;
-                return;
-            }
-            let adds_worker = !state.waiting.is_empty() && state.workers < self.max_workers;
-            state.workers += usize::from(adds_worker);
-            drop(state);
-            if adds_worker && !self.spawn(Self::work) {
-                self.state.lock().workers -= 1;
-                self.work_here();
-            }
-            thread::sleep(SLOW);
-        }
-    }
-
-    /// Runs jobs until none comes, or they are quick and another worker takes them too.
-    fn work(self: &Arc<Self>) {
-        let mut state = self.state.lock();
-        loop {
-            let waited =
-                self.has_job.wait_timeout_while(state, IDLE_TIMEOUT, |state| state.waiting.is_empty());
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
-            let Some(job) = state.waiting.pop_front() else { break };
-            state.taken += 1;
-            let number = state.taken;
-            drop(state);
-            let began = Instant::now();
-            self.finish(job);
-            let was_quick = began.elapsed() < SLOW;
-            state = self.state.lock();
-            if was_quick && state.taken != number {
-                break;
-            }
-        }
-        state.workers -= 1;
-    }
-
-    /// Runs the waiting jobs on this thread, for lack of another. To fail them would lose states.
-    fn work_here(&self) {
-        loop {
-            let Some(job) = self.state.lock().waiting.pop_front() else { return };
-            self.finish(job);
-        }
-    }
-
     fn finish(&self, job: Job) {
+        // A state's code may spawn a task, which would never run on the private runtime.
+        let _entered = self.application.enter();
         // The caller learns of a panic from its channel.
         drop(catch(job));
         let mut state = self.state.lock();
@@ -186,19 +120,75 @@ impl Pool {
     }
 }
 
+impl Drop for Pool {
+    fn drop(&mut self) {
+        // A plain drop waits for the threads, which panics in an async context.
+        if let Some(private) = self.private.take() {
+            private.shutdown_background();
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+    use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+
+    use futures_util::FutureExt;
+
     use super::*;
+
+    const WATCHDOG: Duration = Duration::from_secs(60);
 
     #[tokio::test]
     async fn a_slow_job_holds_up_no_other() {
         let threads = Threads::new(&Handle::current());
-        let (sender, receiver) = std::sync::mpsc::channel();
-        let slow = threads.run(move || receiver.recv_timeout(Duration::from_secs(60)));
+        let (sender, receiver) = channel();
+        let slow = threads.run(move || receiver.recv_timeout(WATCHDOG));
         let quick = async {
             threads.run(|| ()).await.unwrap();
             threads.run(move || sender.send(7)).await.unwrap()
         };
         assert_eq!(tokio::join!(slow, quick).0.unwrap(), Ok(7));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_paused_clock_waits_for_a_job() {
+        let threads = Threads::new(&Handle::current());
+        let job = threads.run(|| thread::sleep(Duration::from_millis(50)));
+        assert_eq!(tokio::time::timeout(Duration::from_millis(1), job).await, Ok(Some(())));
+        assert_eq!(threads.run(|| panic!("a state's code")).await, None::<()>);
+        // This would never end if a job still held the clock.
+        tokio::time::sleep(WATCHDOG).await;
+    }
+
+    #[tokio::test]
+    async fn a_job_spawns_on_the_runtime_of_the_application() {
+        let threads = Threads::new(&Handle::current());
+        let task = threads.run(|| tokio::spawn(async { 7 })).await.unwrap();
+        assert_eq!(tokio::time::timeout(WATCHDOG, task).await.unwrap().unwrap(), 7);
+    }
+
+    // Catches: a drop that panics in an async context, waits for a job, or leaves a thread behind.
+    #[tokio::test]
+    async fn the_threads_end_after_a_drop() {
+        thread_local!(static UNTIL_EXIT: Cell<Option<Sender<()>>> = const { Cell::new(None) });
+        drop(Threads::new(&Handle::current()));
+
+        let threads = Threads::new(&Handle::current());
+        let (is_alive, events) = channel();
+        let (release, released) = channel::<()>();
+        let job = move || {
+            is_alive.send(()).unwrap();
+            UNTIL_EXIT.set(Some(is_alive));
+            released.recv_timeout(WATCHDOG)
+        };
+        let mut running = Box::pin(threads.run(job));
+        assert!(running.as_mut().now_or_never().is_none());
+        events.recv_timeout(WATCHDOG).unwrap();
+        drop(running);
+        drop(threads);
+        release.send(()).unwrap();
+        assert_eq!(events.recv_timeout(WATCHDOG), Err(RecvTimeoutError::Disconnected));
     }
 }
