@@ -8,8 +8,9 @@
 //!
 //! Then type `join lobby` in one and `say lobby hello` in another. `--help` lists all commands.
 
-#[path = "support/logging.rs"]
-mod logging;
+mod support {
+    pub(crate) mod logging;
+}
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -20,6 +21,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use muster_router::transport::tcp::{Secret, TcpTransport, TlsOptions};
 use muster_router::{Event, Membership, Message, Muster};
+use support::logging;
 use tokio::sync::mpsc;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;

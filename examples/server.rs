@@ -31,22 +31,16 @@
 //!
 //! Copy it with the files of `support/` that it includes, and enable the features `tcp` and `websocket`.
 
-#[path = "support/admin.rs"]
-mod admin;
-#[path = "support/capacity.rs"]
-mod capacity;
-#[path = "support/connections.rs"]
-mod connections;
-#[path = "support/environment.rs"]
-mod environment;
-#[path = "support/mesh.rs"]
-mod mesh;
-#[path = "support/not_found.rs"]
-mod not_found;
-#[path = "support/signal.rs"]
-mod signal;
-#[path = "support/write_timeout.rs"]
-mod write_timeout;
+mod support {
+    pub(crate) mod admin;
+    pub(crate) mod capacity;
+    pub(crate) mod connections;
+    pub(crate) mod environment;
+    pub(crate) mod mesh;
+    pub(crate) mod not_found;
+    pub(crate) mod signal;
+    pub(crate) mod write_timeout;
+}
 
 use std::borrow::Cow;
 use std::num::NonZeroU16;
@@ -55,9 +49,6 @@ use std::time::Duration;
 
 use axum::extract::{Path, RawQuery, State};
 use axum::{Router, middleware::from_fn, response::Response, routing::get};
-use capacity::Capacity;
-use connections::Connections;
-use environment::{Failure, optional, required, setting};
 use muster_router::history::{History, Position, Start};
 #[cfg(feature = "http-api")]
 use muster_router::http_api::{Access, HttpApi};
@@ -65,7 +56,9 @@ use muster_router::websocket::{Client, ClientError, ClientHandle, Event, Frame, 
 use muster_router::websocket::{SocketOptions, Sockets, Upgrade};
 use muster_router::{BroadcastOptions, Muster};
 use serde_json::json;
-use write_timeout::Listener;
+use support::connections::{self, Connections};
+use support::environment::{self, Failure, optional, required, setting};
+use support::{admin, capacity::Capacity, mesh, not_found, signal, write_timeout::Listener};
 
 /// The time that clients and API requests have to finish. Kubernetes' grace period must be above the sum of
 /// `STOP_DELAY_SECS`, this and `DRAIN_TIMEOUT`.

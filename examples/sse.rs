@@ -8,10 +8,14 @@
 //!
 //! It has no authorization, and listens on loopback by default. `muster_router::guide::clients` has the settings.
 
-#[path = "support/origins.rs"]
-mod origins;
-#[path = "support/serving.rs"]
-mod serving;
+mod support {
+    pub(crate) mod environment;
+    pub(crate) mod mesh;
+    pub(crate) mod origins;
+    pub(crate) mod serving;
+    pub(crate) mod signal;
+    pub(crate) mod write_timeout;
+}
 
 use std::convert::Infallible;
 use std::process::ExitCode;
@@ -24,8 +28,8 @@ use axum::{Router, body::Body, routing::get};
 use futures_util::{StreamExt, stream};
 use muster_router::Muster;
 use muster_router::history::{History, HistoryError, HistoryEvent, Position, Start};
-use origins::Origins;
-use serving::{Failure, environment, setting};
+use support::environment::{self, Failure, setting};
+use support::{origins::Origins, serving, signal::stop_signal};
 
 const STREAM_HEADERS: [(&str, &str); 3] = [
     ("content-type", "text/event-stream"),
@@ -57,7 +61,7 @@ async fn run() -> Result<(), Failure> {
     };
     let served = tokio::select! {
         served = serve => served,
-        signal = serving::stop_signal() => signal.map_err(Failure::from),
+        signal = stop_signal() => signal.map_err(Failure::from),
     };
     let stopped = muster.graceful_shutdown(Duration::from_secs(20)).await;
     served?;

@@ -13,11 +13,17 @@ use std::sync::Arc;
 
 mod check;
 mod cli;
-#[path = "../support/ledger.rs"]
-mod ledger;
-#[path = "../support/logging.rs"]
-mod logging;
 mod server;
+#[path = "../support"]
+mod support {
+    pub(crate) mod heartbeat;
+    pub(crate) mod ledger;
+    pub(crate) mod logging;
+    #[cfg(feature = "nats")]
+    pub(crate) mod nats_server;
+    #[cfg(feature = "tcp")]
+    pub(crate) mod process;
+}
 
 use check::playback;
 use cli::{Options, Placement, Task};
@@ -25,6 +31,7 @@ use server::Failure;
 use server::cluster::Cluster;
 #[cfg(feature = "tcp")]
 use server::single_node;
+use support::logging;
 
 fn main() -> ExitCode {
     let options = cli::parse(std::env::args().skip(1)).unwrap_or_else(|error| error.exit());

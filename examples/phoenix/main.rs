@@ -12,10 +12,17 @@
 //! and `muster_router::guide::clients` has the settings. The README beside this file has the protocol and the limits.
 
 mod app;
-#[path = "../support/origins.rs"]
-mod origins;
-#[path = "../support/serving.rs"]
-mod serving;
+#[path = "../support"]
+mod support {
+    pub(crate) mod environment;
+    pub(crate) mod heartbeat;
+    pub(crate) mod mesh;
+    pub(crate) mod origins;
+    pub(crate) mod reload;
+    pub(crate) mod serving;
+    pub(crate) mod signal;
+    pub(crate) mod write_timeout;
+}
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -24,8 +31,8 @@ use std::time::Duration;
 use app::authorization::Policy;
 use app::node::{Node, Settings};
 use muster_router::Muster;
-use origins::Origins;
-use serving::{Failure, Listener, environment, setting};
+use support::environment::{self, Failure, setting};
+use support::{origins::Origins, serving, signal::stop_signal, write_timeout::Listener};
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -61,7 +68,7 @@ async fn serve(
 
     tokio::select! {
         served = axum::serve(listener, router) => served?,
-        signal = serving::stop_signal() => signal?,
+        signal = stop_signal() => signal?,
     }
 
     // Disconnect the clients, which reconnect to other nodes.

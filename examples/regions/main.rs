@@ -12,8 +12,10 @@ use std::process::ExitCode;
 
 mod app;
 mod check;
-#[path = "../support/ledger.rs"]
-mod ledger;
+#[path = "../support"]
+mod support {
+    pub(crate) mod ledger;
+}
 
 use check::Plan;
 use clap::{Arg, ArgAction, Command, value_parser};

@@ -1,22 +1,13 @@
-//! The start and the stop signal of a server that runs one node. `muster_router::guide::clients` has the settings.
-
-#[path = "environment.rs"]
-pub(crate) mod environment;
-#[path = "mesh.rs"]
-mod mesh;
-#[path = "signal.rs"]
-mod signal;
-#[path = "write_timeout.rs"]
-mod write_timeout;
+//! The start of a server that runs one node. `muster_router::guide::clients` has the settings.
 
 use std::time::Duration;
 
 use axum::serve::Listener as _;
-use environment::optional;
-pub(crate) use environment::{Failure, setting};
 use muster_router::Muster;
-pub(crate) use signal::stop_signal;
-pub(crate) use write_timeout::Listener;
+
+use super::environment::{Failure, optional, setting};
+use super::mesh;
+use super::write_timeout::Listener;
 
 /// Binds the address for clients, starts this process's node, and prints both addresses.
 ///

@@ -11,7 +11,7 @@ use muster_router::*;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::latency::{Load, Throttled, slowest_delivery};
+use crate::support::latency::{Load, Throttled, slowest_delivery};
 use crate::support::*;
 
 const BURST: usize = 50;

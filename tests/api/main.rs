@@ -18,8 +18,6 @@ mod http_api;
 mod inbox;
 mod isolation;
 mod large_group;
-#[path = "../support/latency.rs"]
-mod latency;
 mod lifecycle;
 mod majority;
 mod manual;

@@ -12,7 +12,7 @@ use muster_router::{Capabilities, Membership, Muster, NodeId, Peer, Publisher};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::latency::Throttled;
+use crate::support::latency::Throttled;
 use crate::support::*;
 
 const GROUPS: usize = 64;

@@ -10,7 +10,7 @@ use muster_router::*;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::latency::{Load, slowest_delivery, stalling_readers};
+use crate::support::latency::{Load, slowest_delivery, stalling_readers};
 use crate::support::*;
 
 // Catches: a pause of the group for each reader and each stall, which puts a healthy member seconds behind

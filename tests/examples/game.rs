@@ -1,11 +1,13 @@
 //! Runs the check of the game example.
 
-#[path = "../../examples/game/check.rs"]
-mod check;
-#[path = "../../examples/game/rooms.rs"]
-mod rooms;
-#[path = "../../examples/game/store.rs"]
-mod store;
+#[path = "../../examples/game"]
+mod example {
+    pub(crate) mod check;
+    pub(crate) mod rooms;
+    pub(crate) mod store;
+}
+
+use example::check;
 
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]

@@ -12,13 +12,24 @@ mod phoenix;
 mod regions;
 
 // The examples' modules refer to each other from the crate root, as in their own `main.rs`.
+#[path = "../../examples/chat"]
+mod chat {
+    #[allow(dead_code, reason = "parts are used only by the example's `main`")]
+    pub(crate) mod check;
+    pub(crate) mod cli;
+    #[allow(dead_code, reason = "parts are used only by the example's `main`")]
+    pub(crate) mod server;
+}
 #[allow(dead_code, reason = "parts are used only by the example's `main`")]
-#[path = "../../examples/chat/check/mod.rs"]
-mod check;
-#[path = "../../examples/chat/cli.rs"]
-mod cli;
-#[path = "../../examples/support/ledger.rs"]
-mod ledger;
-#[allow(dead_code, reason = "parts are used only by the example's `main`")]
-#[path = "../../examples/chat/server/mod.rs"]
-mod server;
+#[path = "../../examples/support"]
+mod support {
+    pub(crate) mod heartbeat;
+    pub(crate) mod ledger;
+    #[cfg(feature = "nats")]
+    pub(crate) mod nats_server;
+    #[cfg(feature = "tcp")]
+    pub(crate) mod process;
+    pub(crate) mod reload;
+}
+
+use chat::{check, cli, server};

@@ -1,9 +1,12 @@
 //! Runs the check of the owners example.
 
-#[path = "../../examples/owners/check.rs"]
-mod check;
-#[path = "../../examples/owners/rooms.rs"]
-mod rooms;
+#[path = "../../examples/owners"]
+mod example {
+    pub(crate) mod check;
+    pub(crate) mod rooms;
+}
+
+use example::check;
 
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]

@@ -3,17 +3,18 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
-#[path = "../../examples/regions/app/mod.rs"]
-mod app;
-#[path = "../../examples/regions/check/mod.rs"]
-mod check;
+#[path = "../../examples/regions"]
+mod example {
+    pub(crate) mod app;
+    pub(crate) mod check;
+}
 
-use app::Bug;
-use app::envelope::{DEDUP_WINDOW, Deduplicator, Envelope};
-use app::node::{Counters, Node};
-use app::wan::Wan;
 use bytes::Bytes;
-use check::{Plan, Report};
+use example::app::Bug;
+use example::app::envelope::{DEDUP_WINDOW, Deduplicator, Envelope};
+use example::app::node::{Counters, Node};
+use example::app::wan::Wan;
+use example::check::{self, Plan, Report};
 use muster_router::testing::conformance::patient_links;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::Network;

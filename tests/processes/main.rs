@@ -12,21 +12,26 @@ mod example_node;
 mod example_rooms;
 mod example_server;
 mod harness;
-#[path = "../../examples/support/ledger.rs"]
-mod ledger;
-#[path = "../../examples/support/logging.rs"]
-mod logging;
 #[cfg(feature = "nats")]
 mod nats;
-#[cfg(feature = "nats")]
-#[path = "../support/nats.rs"]
-mod nats_server;
 mod netns;
-#[path = "../../examples/support/process.rs"]
-mod process;
 #[cfg(all(feature = "history", feature = "presence"))]
 mod quiet_logs;
 mod run_permit;
 mod tcp;
 #[cfg(feature = "consensus")]
 mod upgrade;
+
+#[path = "../../examples/support"]
+mod example_support {
+    pub(crate) mod ledger;
+    pub(crate) mod logging;
+    pub(crate) mod process;
+}
+#[path = "../support"]
+mod support {
+    #[cfg(feature = "nats")]
+    pub(crate) mod nats;
+}
+
+use example_support::{ledger, logging, process};

@@ -22,8 +22,8 @@ use muster_router::{Membership, Message, Muster, Status};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use crate::nats_server::{NatsServer, is_installed};
 use crate::run_permit::RunPermit;
+use crate::support::nats::{NatsServer, is_installed};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const GROUPS: usize = 12;

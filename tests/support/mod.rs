@@ -4,6 +4,12 @@
 //! watchdog, uses the `tolerant_*` timeouts, and puts any other time bound behind [`timing_checks`].
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+pub mod counting;
+pub mod golden;
+pub mod latency;
+#[cfg(feature = "nats")]
+pub mod nats;
+
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};

@@ -14,6 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
+#[allow(unused_imports, reason = "only some test binaries start a server")]
 pub use process::{NatsServer, is_installed};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,9 +10,6 @@ mod memory;
 mod memory_faults;
 #[cfg(feature = "nats")]
 mod nats;
-#[cfg(feature = "nats")]
-#[path = "../support/nats.rs"]
-mod nats_server;
 mod options;
 mod outages;
 mod own_transport;

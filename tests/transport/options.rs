@@ -89,8 +89,8 @@ async fn a_nats_url_takes_an_address_of_either_family() {
     for url in ["::1:4222", "::1", "nats://me:pw@::1:4222/", "tls://[127.0.0.1]:4222", "[::1]:4222"] {
         NatsTransport::builder("a").servers(url).build().unwrap_or_else(|error| panic!("{url}: {error}"));
     }
-    if crate::nats_server::is_installed("an IPv6 URL") && std::net::TcpListener::bind("[::1]:0").is_ok() {
-        let server = crate::nats_server::NatsServer::start();
+    if crate::support::nats::is_installed("an IPv6 URL") && std::net::TcpListener::bind("[::1]:0").is_ok() {
+        let server = crate::support::nats::NatsServer::start();
         let url = format!("nats://::ffff:127.0.0.1:{}", server.port());
         let transport = NatsTransport::builder("a").servers(url).build().unwrap();
         muster_router::Muster::builder("rooms").transport(transport).start().await.unwrap();

@@ -1,7 +1,7 @@
 //! Websocket clients that exercise the chat server. The server does not depend on this module.
 //!
-//! * [`scenario`] (`--check`) sends messages while a node stops, crashes and restarts, and [`crate::ledger`]
-//!   decides which deliveries were required.
+//! * [`scenario`] (`--check`) sends messages while a node stops, crashes and restarts, and
+//!   [`crate::support::ledger`] decides which deliveries were required.
 //! * [`rooms`] (also `--check`) verifies presence and history through a network cut and a crash.
 //! * [`replay`] (`--check --replay`) sends a recorded [`trace`] at full speed and verifies every delivery.
 //! * [`playback`] (`--replay`) plays a trace at a chosen speed, so that it can be watched on the page.
@@ -9,9 +9,6 @@
 pub(crate) mod client;
 pub(crate) mod deployment;
 pub(crate) mod playback;
-#[cfg(feature = "tcp")]
-#[path = "../../support/process.rs"]
-mod process;
 #[cfg(feature = "tcp")]
 mod process_cluster;
 pub(crate) mod replay;

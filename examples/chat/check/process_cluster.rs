@@ -10,10 +10,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::process::Process;
 use crate::server::Failure;
 use crate::server::cluster::Stop;
 use crate::server::tcp::{Mesh, free_addresses};
+use crate::support::process::Process;
 
 /// Timeout for a child process to become ready or to exit.
 const TIMEOUT: Duration = Duration::from_secs(30);

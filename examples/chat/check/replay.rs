@@ -22,10 +22,10 @@ use tokio_tungstenite::tungstenite::Message as Frame;
 use super::client::{self, Sink, Stream};
 use super::scenario::Report;
 use super::trace::{self, Kind, Room, Step, node_of};
-use crate::ledger::Tally;
 use crate::server::cluster::Cluster;
 use crate::server::wire::{BinaryItem, MAX_FRAME};
 use crate::server::{Failure, spawn};
+use crate::support::ledger::Tally;
 
 /// Number of websockets per node.
 const SOCKETS: usize = 16;

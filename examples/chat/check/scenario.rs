@@ -29,10 +29,10 @@ use super::client::{self, Sink, Stream};
 use super::deployment::Deployment;
 use super::seeded;
 use crate::cli::Placement;
-use crate::ledger::{Audit, Ledger, Tally, tick};
 use crate::server::cluster::Stop;
 use crate::server::wire::Command;
 use crate::server::{Failure, spawn};
+use crate::support::ledger::{Audit, Ledger, Tally, tick};
 
 /// Timeout for any single step.
 const TIMEOUT: Duration = Duration::from_secs(30);

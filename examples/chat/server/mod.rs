@@ -11,8 +11,6 @@
 //! with [`session`] and [`room`], which make those calls, and [`cluster`], which starts and stops nodes.
 
 pub(crate) mod cluster;
-#[path = "../../support/heartbeat.rs"]
-mod heartbeat;
 mod http;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;

@@ -8,12 +8,8 @@ use muster_router::transport::nats::NatsTransport;
 use parking_lot::Mutex;
 
 use super::Failure;
-
-#[path = "../../support/nats_server.rs"]
-mod process;
-
-use process::NatsServer;
-pub(crate) use process::is_installed;
+use crate::support::nats_server::NatsServer;
+pub(crate) use crate::support::nats_server::is_installed;
 
 pub(crate) struct Nats {
     url: String,

@@ -22,7 +22,6 @@ use tokio::time::{Instant, sleep_until};
 
 use super::Failure;
 use super::cluster::{Cluster, ClusterInfo, Decision, Node, Phase, Receipt, Stop};
-use super::heartbeat::{Due, Heartbeat};
 use super::outbox::{self, Outbox};
 use super::recipients::{Key, Recipients};
 use super::room::{self, Feed};
@@ -30,6 +29,7 @@ use super::wire::{
     BinaryItem, ChatMessage, Command, Deletion, Event, HistoryEntry, MAX_NAME, MAX_TEXT, Malformed,
     NodeAddress, binary_room, decision_name, room_group,
 };
+use crate::support::heartbeat::{Due, Heartbeat};
 
 /// The limits of a socket's inbox. A client that exceeds one is disconnected, then reconnects and reads the history.
 const INBOX_MESSAGES: usize = 65_536;

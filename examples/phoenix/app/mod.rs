@@ -12,16 +12,11 @@
 
 pub(crate) mod authorization;
 mod channel;
-#[allow(clippy::duplicate_mod, reason = "a test binary has both this server and the chat's")]
-#[path = "../../support/heartbeat.rs"]
-mod heartbeat;
 pub(crate) mod http;
 mod membership;
 pub(crate) mod node;
 mod post;
 mod presence;
-#[path = "../../support/reload.rs"]
-mod reload;
 mod socket;
 mod topic;
 mod wire;

@@ -22,11 +22,11 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::authorization::Caller;
 use super::channel::Client;
-use super::heartbeat::{Due, Heartbeat};
 use super::membership::{Membership, Outcome};
 use super::node::{self, Node};
 use super::topic::{Feeds, Topic, Work};
 use super::wire::{Broadcast, Failure, MAX_FRAME_LEN, Outgoing, Push, Serializer};
+use crate::support::heartbeat::{Due, Heartbeat};
 
 const MAX_TOPICS: usize = 100;
 /// While this many bytes of pushes wait for their turn, the socket is not read.

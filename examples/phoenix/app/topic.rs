@@ -14,10 +14,11 @@ use std::time::Duration;
 use futures_util::stream::{self, AbortHandle, BoxStream, SelectAll, StreamExt};
 use tokio::time::Instant;
 
+use super::Feed;
 use super::channel::Channel;
 use super::membership::{Job, Joined, Membership, Outcome};
 use super::wire::{Address, Failure, Outgoing, Push};
-use super::{Feed, reload};
+use crate::support::reload;
 
 const GAP: &str = "broadcasts may be missing";
 

@@ -14,7 +14,7 @@ use self::site::{Context, Site};
 use super::app::node::Counters;
 use super::app::wan::Wan;
 use super::app::{Bug, Failure};
-use crate::ledger::{Audit, Tally};
+use crate::support::ledger::{Audit, Tally};
 
 /// The parameters of the scenario.
 #[derive(Clone, Debug)]

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::super::app::node::{Counters, Node};
 use super::super::app::wan::Wan;
 use super::super::app::{Bug, Failure};
-use crate::ledger::{Ledger, tick};
+use crate::support::ledger::{Ledger, tick};
 
 /// State and settings shared by both regions.
 #[derive(Clone)]

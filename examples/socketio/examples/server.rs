@@ -19,19 +19,18 @@
 //! | `GAP_EVENT` | none | announce a gap with this event instead of a reconnect |
 //! | `TICK_MILLIS` | 1000 | the interval of the numbered `tick` events |
 
-#[path = "../../support/environment.rs"]
-mod environment;
-#[path = "../../support/mesh.rs"]
-mod mesh;
-#[path = "../../support/signal.rs"]
-mod signal;
+#[path = "../../support"]
+mod support {
+    pub(crate) mod environment;
+    pub(crate) mod mesh;
+    pub(crate) mod signal;
+}
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use bytes::Bytes;
-use environment::{Failure, optional, required, setting};
 use futures_util::StreamExt;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
@@ -42,6 +41,8 @@ use serde_json::{Value, json};
 use socketioxide::SocketIo;
 use socketioxide::extract::{Data, SocketRef, TryData};
 use socketioxide::socket::Sid;
+use support::environment::{self, Failure, optional, required, setting};
+use support::{mesh, signal};
 use tokio::net::{TcpListener, lookup_host};
 
 type Socket = SocketRef<MusterAdapter>;

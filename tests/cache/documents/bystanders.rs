@@ -2,8 +2,8 @@
 
 use tokio::time::timeout;
 
-use super::counting::{Counting, Sent};
 use super::*;
+use crate::support::counting::{Counting, Sent};
 
 const PROMPT: Duration = Duration::from_millis(20);
 

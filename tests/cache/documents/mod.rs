@@ -1,8 +1,6 @@
 //! A document server on actors, with default options, 1 ms links and a database behind a connection pool.
 
 mod bystanders;
-#[path = "../../support/counting.rs"]
-mod counting;
 mod failures;
 mod jobs;
 mod out_of_time;

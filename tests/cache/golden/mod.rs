@@ -4,8 +4,6 @@
 //! changes; a new message adds one. Each sample must encode to its line and decode from it. Fields of one type
 //! hold different values, so that swapping two of them is noticed.
 
-#[path = "../../support/golden.rs"]
-mod checker;
 mod errors;
 mod messages;
 #[cfg(feature = "consensus")]
@@ -15,7 +13,7 @@ use muster_router::cache::node::{CacheMessage, codec};
 use muster_router::cache::{Epoch, PartitionId, SessionToken, Version};
 use muster_router::{Incarnation, NodeId, Peer};
 
-use checker::{assert_covers, check};
+use crate::support::golden::{assert_covers, check};
 
 fn partition() -> PartitionId {
     PartitionId::new(3)

@@ -16,7 +16,7 @@ use muster_router::transport::nats::{NatsBuilder, NatsConfigError, NatsLimits, N
 use muster_router::transport::{Frame, Lane, Transport, TransportError};
 use parking_lot::Mutex;
 
-use crate::nats_server::{NatsServer, Proxy, is_installed};
+use crate::support::nats::{NatsServer, Proxy, is_installed};
 
 use crate::support::*;
 

@@ -3,7 +3,7 @@
 use muster_router::transport::nats::{NatsBuilder, NatsLimits, NatsTransport};
 
 use super::*;
-use crate::nats_server::{NatsServer, Proxy, is_installed};
+use crate::support::nats::{NatsServer, Proxy, is_installed};
 
 fn tolerant_limits() -> NatsLimits {
     NatsLimits { claim_timeout: LONG_STALL, shutdown_timeout: LONG_STALL, ..NatsLimits::default() }

@@ -5,7 +5,7 @@ use muster_router::transport::nats::async_nats::{ConnectOptions, Event};
 use muster_router::transport::nats::{NatsBuilder, NatsTransport};
 
 use super::*;
-use crate::nats_server::{Line, NatsServer, Proxy, is_installed};
+use crate::support::nats::{Line, NatsServer, Proxy, is_installed};
 
 /// Twice the default timeout tolerates a stall, and is still too short for the client's own failover.
 fn build(builder: NatsBuilder) -> NatsTransport {

@@ -89,7 +89,7 @@ async fn a_distant_node_is_named_only_once_it_lags_and_is_forgotten_when_it_leav
 async fn a_node_with_1_mbit_to_its_nats_server_is_named() {
     use muster_router::transport::nats::NatsTransport;
 
-    use crate::nats_server::{Line, NatsServer, Proxy, is_installed};
+    use crate::support::nats::{Line, NatsServer, Proxy, is_installed};
 
     if !crate::support::timing_checks() || !is_installed("a slow node") {
         return;

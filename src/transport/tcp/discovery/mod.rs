@@ -47,12 +47,11 @@ mod exchange;
 mod first_round;
 #[cfg(feature = "gossip-no-provider")]
 mod gossip;
-#[cfg(not(feature = "gossip-no-provider"))]
-#[path = "no_gossip.rs"]
-mod gossip;
 mod inputs;
 mod link_changes;
 mod members;
+#[cfg(not(feature = "gossip-no-provider"))]
+mod no_gossip;
 mod nodes;
 mod options;
 mod outputs;
@@ -81,6 +80,8 @@ pub use gossip::GossipOptions;
 pub(crate) use gossip::GossipOptions;
 use link_changes::LinkChanges;
 pub use members::{MemberInfo, MemberState};
+#[cfg(not(feature = "gossip-no-provider"))]
+use no_gossip as gossip;
 use nodes::Nodes;
 pub use options::DiscoveryOptions;
 pub(crate) use options::Endpoint;

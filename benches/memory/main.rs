@@ -3,20 +3,15 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, reason = "a bench")]
 
 #[cfg(feature = "cache")]
-#[path = "memory/cache.rs"]
 mod cache;
 #[cfg(feature = "cache")]
-#[path = "memory/cache_rows.rs"]
 mod cache_rows;
-#[path = "memory/pair.rs"]
 mod pair;
 #[cfg(feature = "presence")]
-#[path = "memory/presence.rs"]
 mod presence;
-#[path = "support/mod.rs"]
+#[path = "../support/mod.rs"]
 mod support;
 #[cfg(feature = "cache")]
-#[path = "memory/traces.rs"]
 mod traces;
 
 use std::collections::HashMap;

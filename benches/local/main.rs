@@ -2,13 +2,11 @@
 //! their ratio stays meaningful on a shared machine.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, reason = "a bench")]
 
-#[path = "local/counted.rs"]
 mod counted;
 #[cfg(all(feature = "http-api", feature = "tcp"))]
-#[path = "local/http_batch.rs"]
 mod http_batch;
-#[path = "local/large_group.rs"]
 mod large_group;
+#[path = "../support/mod.rs"]
 mod support;
 
 use std::collections::HashMap;
