@@ -1,5 +1,6 @@
 //! Runs the checks of the chat, game, owners and regions examples, and tests the Phoenix server and the chat page.
 
+#[path = "../support/browser.rs"]
 mod browser;
 mod chat_check;
 mod chat_page;

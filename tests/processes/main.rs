@@ -6,6 +6,8 @@
 #![cfg(target_os = "linux")]
 
 mod agent;
+#[cfg(all(feature = "history", feature = "presence"))]
+mod browser_module;
 mod delay_proxy;
 mod example_node;
 #[cfg(all(feature = "history", feature = "presence"))]
@@ -30,6 +32,9 @@ mod example_support {
 }
 #[path = "../support"]
 mod support {
+    #[cfg(all(feature = "history", feature = "presence"))]
+    #[allow(dead_code, reason = "parts are used only by the `examples` tests")]
+    pub(crate) mod browser;
     #[cfg(feature = "nats")]
     pub(crate) mod nats;
 }
