@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Fails if the public API of the released commit is not a subset of today's, or if today's docs have a warning.
+"""Fails if today's API lacks a part of the released one that `breaks.toml` does not list, or if the docs have a warning.
 
 Usage: api.py RELEASED_DIR CURRENT_DIR TARGET_DIR
 
-Both listings come from rustdoc's JSON, with all features and with `#[doc(hidden)]` items, which stay public.
+Both listings come from rustdoc's JSON, with all features. They have only the items that the rendered docs show.
 A line is one fact that a program can rely on: a path with its signature, a trait implementation, a feature.
 An exhaustive struct or enum has one line with all its members, and a trait one with all its required items, so
 that adding to them is reported too. Parameter names, docs and the defining module are not part of a line.
@@ -11,6 +11,8 @@ that adding to them is reported too. Parameter names, docs and the defining modu
 
 import json
 import os
+import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -24,7 +26,7 @@ UNSTABLE = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
 
 def rustdoc(package: Path, target: Path, lints: str) -> dict:
     command = ["cargo", "rustdoc", "--quiet", "--lib", "--all-features", "--target-dir", str(target), "--"]
-    command += ["-Zunstable-options", "--output-format=json", "--document-hidden-items", lints]
+    command += ["-Zunstable-options", "--output-format=json", lints]
     output = target / "doc" / "muster_router.json"
     output.unlink(missing_ok=True)
     # Cargo skips rustdoc if this page is up to date, as it can be after `.ci/run docs`.
@@ -38,7 +40,12 @@ class Listing:
     def __init__(self, crate: dict) -> None:
         self.crate = crate
         self.lines: set[str] = set()
+        self.shown: set[int] = set()
+        self.impls: list[tuple[dict, str]] = []
         self.visit(self.item(crate["root"]), "muster_router")
+        # Last, because an impl counts only if the docs show all of its types.
+        for block, path in self.impls:
+            self.visit_impl(block, path)
 
     def item(self, number: int | None) -> dict | None:
         return self.crate["index"].get(str(number))
@@ -61,7 +68,20 @@ class Listing:
         parts = [f"{key}: {self.text(part)}" for key, part in value.items() if part and key not in IGNORED]
         return "{" + ", ".join(parts) + "}"
 
+    def is_shown(self, value: object) -> bool:
+        """False if the value names a type or trait of this crate that has no documented path."""
+        if isinstance(value, list):
+            return all(map(self.is_shown, value))
+        if not isinstance(value, dict):
+            return True
+        if "path" in value and "id" in value:
+            is_own = self.crate["paths"].get(str(value["id"]), {"crate_id": 0})["crate_id"] == 0
+            if is_own and value["id"] not in self.shown:
+                return False
+        return all(map(self.is_shown, value.values()))
+
     def visit(self, item: dict, path: str) -> None:
+        self.shown.add(item["id"])
         ((kind, inner),) = item["inner"].items()
         if kind == "module":
             self.lines.add(f"mod {path}")
@@ -107,7 +127,7 @@ class Listing:
         for member in members:
             self.visit(member, f"{path}::{member['name']}")
         for block in self.items(inner.get("impls", [])):
-            self.visit_impl(block["inner"]["impl"], path)
+            self.impls.append((block["inner"]["impl"], path))
 
     def visit_trait(self, trait: dict, path: str) -> None:
         members = self.items(trait["items"])
@@ -116,11 +136,13 @@ class Listing:
         for member in members:
             self.visit(member, f"{path}::{member['name']}")
         for block in self.items(trait["implementations"]):
-            self.visit_impl(block["inner"]["impl"], path)
+            self.impls.append((block["inner"]["impl"], path))
 
     def visit_impl(self, block: dict, path: str) -> None:
         trait = block["trait"]
         if block["blanket_impl"] or block["is_negative"] or (trait and trait["path"].split("::")[-1] in UNSTABLE):
+            return
+        if not self.is_shown([trait, block["for"]]):
             return
         if trait:
             self.lines.add(f"impl {path} {self.text(block)}")
@@ -136,15 +158,62 @@ def listing(package: Path, target: Path, lints: str) -> set[str]:
     return lines | Listing(rustdoc(package, target, lints)).lines
 
 
+def with_private_modules(package: Path, copy: Path) -> Path:
+    """Copies the package, and makes its hidden modules private.
+
+    The rendered docs show an item that is re-exported from a hidden module, such as `Status`. The JSON has only the
+    name of such an item, but all of one from a private module.
+    """
+    shutil.rmtree(copy, ignore_errors=True)
+    shutil.copytree(package, copy, ignore=shutil.ignore_patterns("target"))
+    for file in (copy / "src").rglob("*.rs"):
+        text, count = re.subn(r"#\[doc\(hidden\)\]\s*pub mod ", "pub(crate) mod ", file.read_text(encoding="utf-8"))
+        if count:
+            file.write_text(text, encoding="utf-8")
+    return copy
+
+
+def covers(item: str, line: str) -> bool:
+    """True if the line is about `item` or one of its members."""
+    subject = line.removeprefix("const ").split()[1].removeprefix("muster_router::")
+    return subject == item or subject.startswith(f"{item}::")
+
+
+def upgrade_section(changelog: str) -> str:
+    """Returns the upgrade section of the newest release, or nothing."""
+    newest = "".join(re.split(r"^## ", changelog, flags=re.MULTILINE)[1:2])
+    sections = re.split(r"^### ", newest, flags=re.MULTILINE)[1:]
+    return "".join(section for section in sections if section.startswith("Upgrad"))
+
+
+def errors(lost: list[str], breaks: dict[str, object], changelog: str) -> list[str]:
+    """Compares the lost lines with the intended breaks, and those with the changelog."""
+    found = [f"removed or changed: {line}" for line in lost if not any(covers(item, line) for item in breaks)]
+    upgrade = upgrade_section(changelog)
+    for item, step in breaks.items():
+        if not isinstance(step, str) or not step.strip():
+            found.append(f"breaks.toml: {item} has no upgrade step")
+        if not any(covers(item, line) for line in lost):
+            found.append(f"breaks.toml: {item} matches no break; remove the entry")
+        if not re.search(rf"(?<![\w-]){re.escape(item)}(?![\w-]|::)", upgrade):
+            found.append(f'CHANGELOG.md: the newest release does not name {item} under "### Upgrading"')
+    return found
+
+
 def main() -> int:
     released_dir, current_dir, target = (Path(argument).resolve() for argument in sys.argv[1:])
-    released = listing(released_dir, target, "--cap-lints=allow")
+    breaks = tomllib.loads((current_dir / ".ci" / "breaks.toml").read_text(encoding="utf-8"))
+    changelog = (current_dir / "CHANGELOG.md").read_text(encoding="utf-8")
+    released = listing(with_private_modules(released_dir, target / "api-baseline"), target, "--cap-lints=allow")
     current = listing(current_dir, target, "--deny=warnings")
     lost = sorted(released - current)
-    for line in lost:
-        print(f"error: removed or changed: {line}")
+    for item, step in breaks.items():
+        print(f"intended break: {item} ({sum(covers(item, line) for line in lost)} lines): {step}")
+    found = errors(lost, breaks, changelog)
+    for error in found:
+        print(f"error: {error}")
     print(f"public API: {len(released) - len(lost)} of {len(released)} released lines kept, {len(current - released)} added")
-    return 1 if lost else 0
+    return 1 if found else 0
 
 
 if __name__ == "__main__":
