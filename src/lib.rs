@@ -117,8 +117,7 @@ pub mod guide;
 pub mod http_api;
 mod majority;
 mod mutation;
-#[doc(hidden)]
-pub mod node;
+mod node;
 mod ring;
 mod runtime;
 #[cfg(feature = "conformance")]
@@ -174,7 +173,6 @@ pub use muster::{
     MAX_HEADERS_LEN, MemberRef, Membership, Muster, NotReady, Publisher, Receipt, ShutdownReport,
     Subscription,
 };
-#[doc(inline)]
 pub use node::{Counts, Flood, Route, Status, Targets};
 pub use removals::{Removal, RemovalError};
 pub use ring::{Ring, RingConfig, key_hash};

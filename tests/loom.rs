@@ -13,13 +13,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use loom::thread;
-use muster_router::node::message::{Cast, DataMessage, Message};
-use muster_router::node::relay::{Audience, NewCast, Sent, Wire};
-use muster_router::node::{
-    Effect, JoinStart, Mutation, Node, NodeEvent, Outbound, Rules, Settings, Status, Ticket,
+use muster_router::testing::node::{
+    Audience, Cast, DataMessage, Effect, JoinStart, Message, Mutation, NewCast, Node, NodeEvent, Outbound,
+    Rules, Sent, Settings, Ticket, Wire, broadcast, effects,
 };
 use muster_router::transport::Lane;
-use muster_router::{Config, Group, Incarnation, NodeId, Peer, Ring, Standing, View};
+use muster_router::{Config, Group, Incarnation, NodeId, Peer, Ring, Standing, Status, View};
 
 struct NullWire;
 
@@ -210,7 +209,7 @@ fn broadcast_while_a_peer_connects(rules: Rules) {
             thread::spawn(move || {
                 node.handle_peer_up(peer("b"), &mut NullWire, NOW);
                 // As in the driver. Taking the effects waits for a broadcast that has read the earlier view.
-                muster_router::testing::node::effects(&node);
+                drop(effects(&node));
                 is_recording.store(false, Ordering::SeqCst);
                 acknowledge_all(&node, &peer("b"));
             })
@@ -225,7 +224,7 @@ fn broadcast_while_a_peer_connects(rules: Rules) {
             audience: Audience::Group,
             ticket: None,
         };
-        node.broadcast(cast, &mut wire);
+        broadcast(&node, &cast, &mut wire);
         connector.join().unwrap();
         assert!(wire.is_covered, "neither sent nor recorded");
     });
@@ -406,7 +405,7 @@ fn the_last_event_of_a_group_matches_its_final_state() {
         };
         assert!(matches!(node.join(group.clone(), 2, 0, Ticket(2), NOW), JoinStart::Joined));
         leaver.join().unwrap();
-        let last = muster_router::testing::node::effects(&node).pop();
+        let last = effects(&node).last();
         assert_eq!(last, Some(Effect::Event(NodeEvent::Occupied(group))));
     });
     println!("{seen} interleavings");

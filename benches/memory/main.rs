@@ -18,7 +18,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use allocation_counter::measure;
-use muster_router::node::{JoinStart, Node, Settings, Ticket};
+use muster_router::testing::node::{JoinStart, Node, Settings, Ticket, effects};
 use muster_router::{Config, Group, Incarnation, NodeId, Peer};
 
 use pair::{Pair, RetainedBytes, allocations};
@@ -42,7 +42,7 @@ fn core_bytes_per_group(groups: &[Group]) -> f64 {
             let number = node.next_member_number();
             let joined = node.join(group.clone(), number, number, Ticket(number), now);
             assert!(matches!(joined, JoinStart::Joined));
-            while node.poll_effect().is_some() {}
+            drop(effects(&node));
         }
     });
     info.bytes_current as f64 / groups.len() as f64

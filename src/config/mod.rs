@@ -192,8 +192,7 @@ pub struct Config {
     /// labels differ only in case or in invisible characters, if a label looks like an unexpanded variable, or if one
     /// of several zones has half of the nodes or more.
     ///
-    /// A rolling restart can add or change labels. A cache ignores them while a node of release 0.1.3 or earlier has it
-    /// open.
+    /// A rolling restart can add or change labels.
     #[serde(deserialize_with = "input::optional_label")]
     pub zone: Option<String>,
 }

@@ -88,11 +88,6 @@ impl GapTracker {
         self.core.lock().has_vanished(peer)
     }
 
-    /// False for a connected peer of an older release, which sends no reports.
-    pub(super) fn sends_reports(&self, peer: &Peer) -> bool {
-        self.core.lock().sends_reports(peer)
-    }
-
     /// Sets the absent peers that must not be presumed dead, because they may be running across a network split.
     pub(super) fn handle_minority(&self, absent: Vec<Peer>) {
         let mut core = self.core.lock();
@@ -162,16 +157,10 @@ impl GapTracker {
         }
     }
 
-    /// Notes the end of a session, before the node handles it. `drained` is true if the peer was draining and its link
-    /// was not suspect.
-    pub(super) fn handle_peer_down(&self, driver: &Arc<Driver>, peer: &Peer, drained: bool) {
+    /// Notes the end of a session, before the node handles it.
+    pub(super) fn handle_peer_down(&self, driver: &Arc<Driver>, peer: &Peer) {
         let oldest_pending = driver.registry.oldest_pending();
-        self.update(driver, |gaps, now| {
-            if drained {
-                gaps.handle_drained_exit(peer);
-            }
-            gaps.handle_peer_down(peer, oldest_pending, now);
-        });
+        self.update(driver, |gaps, now| gaps.handle_peer_down(peer, oldest_pending, now));
     }
 
     /// Tells a member that has just joined of a possible gap, if some running nodes cannot reach it. `generation` is

@@ -16,7 +16,6 @@ use super::session::Session;
 use super::{Driver, missing};
 use crate::types::{Group, NameError, NodeId, VisitGroups};
 use crate::wire::calls::{Declined, Service};
-use crate::wire::capabilities::Capability;
 
 /// A response ends with the name that reaches this size. Every transport carries a name plus 64 KiB.
 const PAGE_BYTES: usize = 48 << 10;
@@ -42,10 +41,10 @@ pub struct GroupPage {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum GroupsError {
-    /// Some peers cannot list their groups.
+    /// Never returned: every node that can join the cluster lists its groups.
     #[error("listing groups needs the capability room-queries, which {nodes:?} lack; upgrade those nodes")]
     NeedsUpgrade {
-        /// The peers of an older release, sorted.
+        /// The peers that lack the capability, sorted.
         nodes: Vec<NodeId>,
     },
     /// The cursor is not a valid group name.
@@ -139,41 +138,26 @@ pub(super) fn serve(driver: &Driver, after: &[u8]) -> Result<Bytes, Declined> {
 
 /// Asks one peer for its names after the cursor `after`. Returns `None` if the response is malformed.
 async fn ask(driver: Arc<Driver>, session: Arc<Session>, after: Bytes) -> Result<Option<Names>, CallError> {
-    // An old peer whose capabilities are not known yet is asked, and declines with the same error.
-    if session.capabilities().is_some_and(|capabilities| !capabilities.has(Capability::RoomQueries)) {
-        return Err(CallError::Declined(Declined::Unknown));
-    }
     let body = driver.call(&session.peer, Service::Groups, after, driver.config.rpc_timeout).await?;
     Ok(Names::decode(&body))
 }
 
 /// Queries all peers in parallel. Takes at most `rpc_timeout`.
-pub(crate) async fn list(driver: &Arc<Driver>, after: &[u8]) -> Result<GroupPage, GroupsError> {
+pub(crate) async fn list(driver: &Arc<Driver>, after: &[u8]) -> GroupPage {
     let request = Bytes::copy_from_slice(after);
     let mut missing = missing::nodes_to_ask(driver, std::future::ready(None)).await;
     let sessions: Vec<Arc<Session>> = missing.iter().filter_map(|node| driver.session_with(node)).collect();
     let answers =
         gather(&driver.runtime, sessions, |session| ask(driver.clone(), session.clone(), request.clone()));
     let mut names = names_after(driver, after);
-    let mut outdated = BTreeSet::new();
     for (session, answer) in answers.await {
-        let node = &session.peer.node;
-        match answer {
-            Ok(Some(theirs)) => {
-                missing.remove(node);
-                names.merge(theirs);
-            }
-            Err(CallError::Declined(Declined::Unknown)) => {
-                outdated.insert(node.clone());
-            }
-            Ok(None) | Err(_) => {}
+        if let Ok(Some(theirs)) = answer {
+            missing.remove(&session.peer.node);
+            names.merge(theirs);
         }
     }
-    if !outdated.is_empty() {
-        return Err(GroupsError::NeedsUpgrade { nodes: outdated.into_iter().collect() });
-    }
     let next = if names.more { names.groups.last().cloned() } else { None };
-    Ok(GroupPage { groups: names.groups.into_iter().collect(), next, missing: missing.into_iter().collect() })
+    GroupPage { groups: names.groups.into_iter().collect(), next, missing: missing.into_iter().collect() }
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ use crate::node::Time;
 use crate::node::relay::Arrival;
 use crate::transport::{Frame, Lane, Problem, SendError};
 use crate::types::Peer;
-use crate::view::Standing;
 use crate::wire::{self, CacheHead};
 
 impl Driver {
@@ -75,15 +74,7 @@ impl Driver {
     pub(super) fn peer_down(self: &Arc<Self>, peer: &Peer) {
         // The session ends first, so that its senders take no message that is meant for the next one.
         self.sessions.close(peer);
-        // A link that fails is suspect before it is down, so a draining peer that was not suspect has shut down.
-        let drained = self.node.with_published(|published| {
-            published.serves(peer) && published.view.standing(peer) == Some(Standing::Draining)
-        });
-        let says_goodbye = self.gaps.sends_reports(peer);
-        if drained && !says_goodbye {
-            self.majority.handle_goodbye(self, peer);
-        }
-        self.gaps.handle_peer_down(self, peer, drained);
+        self.gaps.handle_peer_down(self, peer);
         self.majority.link_down(peer);
         self.update(|node, wire| node.handle_peer_down(peer, wire, self.now()));
         self.calls.peer_down(peer);

@@ -18,7 +18,6 @@ use crate::node::relay::{Body, Sent, Wire};
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::{BroadcastId, Group, Peer};
 use crate::wire;
-use crate::wire::capabilities::Capability;
 
 /// A data frame before its encoding.
 pub(super) struct DataFrame {
@@ -89,8 +88,8 @@ impl<'a> Out<'a> {
             return send_data(&self.driver.carrier, to, wire::encode_data(message), &body());
         }
         let (DataMessage::Route { cast, .. } | DataMessage::Deliver { cast, .. }) = *message;
-        let is_unhurried = self.unhurried.as_ref() == Some(&cast.id);
-        let frame = |allows_late_ack| {
+        let allows_late_ack = self.unhurried.as_ref() == Some(&cast.id);
+        let frame = || {
             let message = match *message {
                 DataMessage::Route { cast, hash, sent_to } => {
                     DataMessage::Route { cast: cast.clone(), hash, sent_to }
@@ -106,8 +105,7 @@ impl<'a> Out<'a> {
             if self.touched.last().is_none_or(|last| !Arc::ptr_eq(last, session)) {
                 self.touched.push(session.clone());
             }
-            let reads_mark = || session.capabilities().is_some_and(|all| all.has(Capability::LateAcks));
-            session.data_queue().push(|| frame(is_unhurried && reads_mark()))
+            session.data_queue().push(frame)
         });
         sent.unwrap_or(Sent::NoLink)
     }

@@ -236,7 +236,8 @@ pub enum BroadcastError {
         /// The maximum size, in bytes.
         max: usize,
     },
-    /// Connected nodes run a release without [broadcasts to several groups](crate::Muster::broadcast_to_groups).
+    /// Never returned: every node that can join the cluster accepts
+    /// [broadcasts to several groups](crate::Muster::broadcast_to_groups).
     #[error(
         "nothing was sent: the capability group-lists is missing on {}; finish the upgrade first",
         nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::broadcast::prepare_broadcast;
-use super::multi_group::{check_peers, distinct, encode_list, follow_earlier_broadcasts};
+use super::multi_group::{distinct, encode_list, follow_earlier_broadcasts};
 use super::{BroadcastOptions, Muster};
 use crate::driver::Driver;
 use crate::driver::pipeline::Pipeline;
@@ -45,7 +45,6 @@ impl ListPublisher {
         let request = prepare_broadcast(&self.driver, first.clone(), payload, options)?;
         let list = encode_list(&self.driver, &groups, request.body.len())?;
         poll_fn(|context| self.pipeline.poll_ready(context)).await?;
-        check_peers(&self.driver).await?;
         self.pipeline.push(request.with_list(list))?;
         poll_fn(|context| self.pipeline.poll_started(context)).await
     }

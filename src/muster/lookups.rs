@@ -102,8 +102,8 @@ impl Muster {
     /// client.
     ///
     /// # Errors
-    /// Returns a [`GroupsError`] if a peer runs an older release, if `after` is not a valid name, if the scope has
-    /// stopped, or if its initial discovery takes longer than `join_timeout`.
+    /// Returns a [`GroupsError`] if `after` is not a valid name, if the scope has stopped, or if its initial discovery
+    /// takes longer than `join_timeout`.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
@@ -133,7 +133,7 @@ impl Muster {
         driver.until_discovered().await.map_err(|waited| GroupsError::NotSettled { waited })?;
         let page = groups::list(driver, after.as_ref().map_or(&[], Group::as_bytes)).await;
         // Checked last, because a node that stops loses its groups and its peers.
-        if driver.is_stopped() { Err(GroupsError::Stopped) } else { page }
+        if driver.is_stopped() { Err(GroupsError::Stopped) } else { Ok(page) }
     }
 
     /// Returns the groups that have members or presence entries on this node, sorted.

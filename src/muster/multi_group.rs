@@ -11,7 +11,6 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::time::{Instant, timeout_at};
 
 use super::broadcast::prepare_broadcast;
 use super::{BroadcastOptions, Decision, Muster, Receipt};
@@ -39,9 +38,8 @@ impl Muster {
     /// share of one group. An empty list sends nothing.
     ///
     /// # Errors
-    /// Returns [`BroadcastError::Unsupported`] while a connected node runs an older release, and
-    /// [`BroadcastError::TooManyGroups`] if the names do not fit: they have 32 KiB, plus what the payload leaves of
-    /// `max_payload_len`. Otherwise returns the same errors as [`Muster::broadcast_with`].
+    /// Returns [`BroadcastError::TooManyGroups`] if the names do not fit: they have 32 KiB, plus what the payload
+    /// leaves of `max_payload_len`. Otherwise returns the same errors as [`Muster::broadcast_with`].
     ///
     /// # Cancel safety
     /// As for [`Muster::broadcast`]: if the future is dropped, the broadcast is either sent to no group, or completes
@@ -93,7 +91,6 @@ impl Muster {
         let mut request = prepare_broadcast(driver, first.clone(), payload, options)?;
         if groups.len() > 1 {
             let list = encode_list(driver, &groups, request.body.len())?;
-            check_peers(driver).await?;
             if !request.at_most_once {
                 follow_earlier_broadcasts(driver, groups).await?;
             }
@@ -125,25 +122,6 @@ pub(super) fn encode_list(
 pub(super) fn distinct(groups: impl IntoIterator<Item: Into<Group>>) -> Vec<Group> {
     let mut seen = HashSet::new();
     groups.into_iter().map(Into::into).filter(|group: &Group| seen.insert(group.clone())).collect()
-}
-
-/// Fails if a peer cannot read a list. Waits for the capabilities of a peer that has just connected; if they do not
-/// come, the broadcast skips that peer, whose members get a gap.
-pub(super) async fn check_peers(driver: &Driver) -> Result<(), BroadcastError> {
-    let deadline = Instant::now() + driver.config.rpc_timeout;
-    loop {
-        // Created before the checks, so that it sees every later `notify_waiters`.
-        let pulse = driver.pulse.notified();
-        let (nodes, unknown) = driver.node.peers_without_lists();
-        if !nodes.is_empty() {
-            return Err(BroadcastError::Unsupported { nodes });
-        }
-        if !unknown || driver.is_stopped() || Instant::now() >= deadline {
-            return Ok(());
-        }
-        // After a timeout, the peers are checked once more.
-        let _ = timeout_at(deadline, pulse).await;
-    }
 }
 
 /// Waits until a flood cannot overtake this node's broadcasts to `groups` so far. Each group with a broadcast in flight

@@ -1,9 +1,8 @@
 //! The exclusions and headers of the single broadcasts in a batch. An *exclusion* names a member that must not get the
 //! broadcast.
 //!
-//! Release 0.1.0 batches only broadcasts that have neither, and its message has no field for them. A batch that has
-//! some therefore has one header with an empty name, whose value is a table. Such a batch goes only to peers with
-//! the `annotated-batches` capability.
+//! A [`Cast`] has these fields only once. A batch whose broadcasts have any therefore has one header with an empty
+//! name, whose value is a table.
 //!
 //! The table has an entry for each broadcast with an exclusion or headers, in ascending order: its index as one
 //! byte, then both fields as they are encoded in a [`Cast`].
@@ -182,7 +181,7 @@ mod tests {
             let cast = batch(options.len(), table(&options));
             prop_assert!(cast.fits(0));
             prop_assert_eq!(&decoded(&cast), &options);
-            let (part, _) = cast.only(&Bytes::new(), |place| place % step == 0).unwrap();
+            let (part, _) = cast.part(&Bytes::new(), (0..cast.lengths.len()).step_by(step).collect()).unwrap();
             prop_assert!(part.fits(0));
             prop_assert_eq!(decoded(&part), options.into_iter().step_by(step).collect::<Vec<_>>());
         }

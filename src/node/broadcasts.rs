@@ -5,11 +5,11 @@ use bytes::Bytes;
 use super::message::{Cast, DataMessage, SelectiveProgress};
 use super::outputs::Actions;
 use super::relay::{
-    Approach, Arrival, Attempt, DeliveredSet, Destination, Drops, Features, FrameId, LinkMeasurements,
-    NewCast, Places, Reach, Received, Relay, Wire,
+    Approach, Arrival, Attempt, DeliveredSet, Destination, Drops, FrameId, LinkMeasurements, NewCast, Places,
+    Reach, Received, Relay, Wire,
 };
 use super::{Node, Time};
-use crate::types::{Group, NodeId, Peer};
+use crate::types::{Group, Peer};
 
 // Sending.
 impl<M: Clone> Node<M> {
@@ -79,18 +79,13 @@ impl<M: Clone> Node<M> {
         self.relay.with_fairly(|relay| relay.release(wire));
     }
 
-    /// Discards the receipt of this node's broadcast `seq`. The broadcast itself still completes.
-    pub fn abandon(&self, seq: u64) {
-        self.relay.with(|relay| relay.abandon(seq));
-    }
-
     /// Sends the broadcasts that wait for `router` directly to all peers, because the router could not decode a frame.
     pub(crate) fn handle_flood_request(&self, router: &Peer, wire: &mut impl Wire) {
         self.relay.with(|relay| relay.handle_flood_request(router, wire));
     }
 
     /// Retries the frames queued for `peer` after the transport has regained send capacity.
-    pub fn handle_room(&self, peer: &Peer, wire: &mut impl Wire) {
+    pub(crate) fn handle_room(&self, peer: &Peer, wire: &mut impl Wire) {
         self.relay.with_fairly(|relay| relay.handle_room(peer, wire));
     }
 
@@ -125,12 +120,6 @@ impl<M: Clone> Node<M> {
         self.relay.with(|relay| relay.is_sending_to(group))
     }
 
-    /// Returns the peers that cannot read a broadcast to several groups, and `true` if a responsive peer has yet to
-    /// say whether it can.
-    pub(crate) fn peers_without_lists(&self) -> (Vec<NodeId>, bool) {
-        self.relay.with(|relay| relay.peers_without_lists())
-    }
-
     /// Visits this node's open batches that `peer` may lack. `visit` must not call the node.
     pub(crate) fn for_each_unconfirmed(&self, peer: &Peer, mut visit: impl FnMut(&Cast)) {
         self.relay.with(|relay| {
@@ -148,19 +137,6 @@ impl<M: Clone> Node<M> {
 
 // Receiving.
 impl<M: Clone> Node<M> {
-    /// Records the optional protocol features that `peer` supports. A driver that announces the capabilities must
-    /// call this in each session.
-    pub(crate) fn handle_features(&self, peer: &Peer, features: Features, wire: &mut impl Wire) {
-        if features.repeated_digests {
-            self.coordinator.with(|coordinator| {
-                if let Some(record) = coordinator.record(peer) {
-                    record.digests.enable_summaries();
-                }
-            });
-        }
-        self.relay.with(|relay| relay.handle_features(peer, features, wire));
-    }
-
     /// Handles a data-lane frame: forwards it if it is a route request, and marks its duplicates.
     ///
     /// Deliver each group's broadcasts in the order of these calls, and report them to [`Node::complete`].
@@ -209,7 +185,7 @@ impl<M: Clone> Node<M> {
     }
 
     /// Acknowledges and drops a data-lane frame without looking at it.
-    pub fn skip_data_frame(&self, from: &Peer) {
+    pub(crate) fn skip_data_frame(&self, from: &Peer) {
         self.relay.with(|relay| relay.skip(from));
     }
 }

@@ -59,7 +59,7 @@ use crate::view::{Standing, View, ViewHash};
 use super::agreement::{Agreement, PeerRecord};
 use super::claims::{GatherPlan, Gathered};
 use super::digest::Digest;
-use super::effect::{Effects, NodeEvent, Outgoing};
+use super::effect::{Effects, NodeEvent};
 use super::heartbeats::HeartbeatRotation;
 use super::message::{Bucket, DataKind, Message};
 use super::peers::ConnectedPeers;
@@ -689,13 +689,12 @@ impl Coordinator {
 // Outputs.
 impl Coordinator {
     /// Returns the next message for `to` on `lane` and marks it as sent.
-    pub(super) fn poll_transmit(&mut self, to: &Peer, lane: Lane, now: Time) -> Option<Outgoing> {
-        let message = match lane {
+    pub(super) fn poll_transmit(&mut self, to: &Peer, lane: Lane, now: Time) -> Option<Message> {
+        match lane {
             Lane::Control => self.poll_control(to),
             Lane::Bulk => self.poll_bulk(to, now),
             Lane::Data => None,
-        }?;
-        Some(Outgoing { lane, message })
+        }
     }
 
     /// Returns the most urgent control message that `to` is owed.

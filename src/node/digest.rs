@@ -91,17 +91,11 @@ impl Digest {
 /// Remembers the digest that one peer was last sent, so that an unchanged digest can be sent as its summary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Repeats {
-    /// True if the peer reads summaries.
-    enabled: bool,
     /// The summary of the last digest that it was sent.
     sent: Option<Bucket>,
 }
 
 impl Repeats {
-    pub(crate) fn enable(&mut self) {
-        self.enabled = true;
-    }
-
     /// Makes the next heartbeat carry the whole digest.
     pub(crate) fn forget(&mut self) {
         self.sent = None;
@@ -109,7 +103,7 @@ impl Repeats {
 
     /// Returns the buckets of the next heartbeat.
     pub(crate) fn encode(&mut self, digest: &Digest) -> Vec<Bucket> {
-        if !self.enabled || digest.0.is_empty() {
+        if digest.0.is_empty() {
             self.sent = None;
             return digest.to_buckets();
         }
@@ -137,10 +131,8 @@ mod tests {
     }
 
     #[test]
-    fn an_unchanged_digest_is_summarised_for_a_peer_that_reads_summaries() {
+    fn an_unchanged_digest_is_summarised() {
         let (two, three, mut repeats) = (digest(&["a", "b"]), digest(&["a", "b", "c"]), Repeats::default());
-        assert_eq!([&two, &two].map(|it| repeats.encode(it).len()), [2, 2]);
-        repeats.enable();
         let mut received = None;
         for (sent, len) in
             [(&two, 2), (&two, 1), (&two, 1), (&three, 3), (&Digest::default(), 0), (&three, 3)]
@@ -154,6 +146,13 @@ mod tests {
         assert!(!Digest::stable_differences([&unknown, &unknown], [&two, &two]).is_empty());
         repeats.forget();
         assert_eq!(Digest::from_heartbeat(&repeats.encode(&three), Some(&unknown)), three);
+    }
+
+    // A 0.1.5 peer repeats its whole digest until it has this node's capabilities.
+    #[test]
+    fn an_unchanged_digest_may_arrive_whole() {
+        let two = digest(&["a", "b"]);
+        assert_eq!(Digest::from_heartbeat(&two.to_buckets(), Some(&two)), two);
     }
 
     #[test]

@@ -6,10 +6,9 @@
 
 use std::collections::VecDeque;
 
-use crate::types::{Group, Lane, NodeId, Peer, VecSet};
+use crate::types::{Group, NodeId, Peer, VecSet};
 
 use super::hashing::shrink_queue;
-use super::message::Message;
 use super::relay::Settled;
 
 /// Correlates a pending join or broadcast with its result. The caller chooses it and must not reuse it.
@@ -46,10 +45,11 @@ pub enum JoinRefused {
     Superseded,
 }
 
-/// An action that the driver must perform, returned by [`super::Node::poll_effect`].
+/// An action that the driver must perform.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
-    /// Messages may be pending for this peer: call [`super::Node::poll_transmit`] until it returns `None`.
+    /// Messages may be pending for this peer: call [`super::Node::poll_outbound`] for each lane until it returns
+    /// `None`.
     Transmit(Peer),
     /// Background work is pending: call [`super::Node::work`] until it returns `false`.
     Work,
@@ -102,15 +102,6 @@ pub enum NodeEvent {
         /// The node that is unreachable from here.
         missing: NodeId,
     },
-}
-
-/// A message for the driver to send to a peer.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Outgoing {
-    /// The lane that the message must be sent on.
-    pub lane: Lane,
-    /// The message, not yet encoded.
-    pub message: Message,
 }
 
 /// Capacity of the event queue. On overflow, the oldest event is dropped and counted.
@@ -167,10 +158,6 @@ impl Effects {
     pub(crate) fn shrink(&mut self) {
         shrink_queue(&mut self.joined);
         shrink_queue(&mut self.events);
-    }
-
-    pub(crate) fn poll(&mut self) -> Option<Effect> {
-        self.poll_action().or_else(|| self.poll_event().map(Effect::Event))
     }
 
     pub(crate) fn has_events(&self) -> bool {

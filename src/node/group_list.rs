@@ -1,9 +1,8 @@
 //! A broadcast to several groups.
 //!
 //! It is one broadcast to the empty name, which no member can join. Its first header has an empty name, and holds the
-//! groups, each as a length and the bytes. The origin sends it directly to every peer with the `group-lists`
-//! capability, so each link carries the payload once. The records of the broadcasts that a peer has missed count it
-//! under each of its groups.
+//! groups, each as a length and the bytes. The origin sends it directly to every peer, so each link carries the payload
+//! once. The records of the broadcasts that a peer has missed count it under each of its groups.
 
 use bytes::Bytes;
 

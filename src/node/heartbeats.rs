@@ -49,11 +49,6 @@ pub(crate) struct DigestExchange {
 }
 
 impl DigestExchange {
-    /// Records that the peer accepts a one-bucket summary in place of an unchanged digest.
-    pub(crate) fn enable_summaries(&mut self) {
-        self.repeats.enable();
-    }
-
     /// Makes the next heartbeat carry the whole digest, because the peer may have missed the one that a summary
     /// refers to.
     pub(crate) fn send_whole_digest_next(&mut self) {

@@ -108,7 +108,7 @@ impl<M: Clone> Node<M> {
     }
 
     /// Returns the number of protocol violations by peers on the data lane.
-    pub fn violations(&self) -> u64 {
+    pub(crate) fn violations(&self) -> u64 {
         self.relay.with(|relay| relay.violations())
     }
 

@@ -40,7 +40,7 @@ impl<M: Clone> Node<M> {
     ///
     /// `ticket` is called at most once, before the join can complete. It runs under a shard lock and must not
     /// call this node.
-    pub fn join_with(
+    pub(crate) fn join_with(
         &self,
         group: Group,
         number: u64,

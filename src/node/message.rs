@@ -162,9 +162,9 @@ pub struct Progress {
     pub routed: Vec<Routed>,
 }
 
-/// A [`Progress`] with selective acknowledgements, for frames and routing results that a slow group holds up.
+/// A [`Message::Progress`] with selective acknowledgements, for frames and routing results that a slow group holds up.
 ///
-/// It travels on the control lane, and only to peers with the `selective-acks` capability.
+/// It travels on the control lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SelectiveProgress {
     pub(crate) progress: Progress,
@@ -217,7 +217,7 @@ pub struct Routed {
 
 impl Routed {
     /// Returns the number of peers listed in the outcome, which dominates its encoded size.
-    pub fn named(&self) -> usize {
+    pub(crate) fn named(&self) -> usize {
         let (RoutedOutcome::Targeted { failed: peers, .. }
         | RoutedOutcome::Flooded { covered: peers }
         | RoutedOutcome::Holders { holders: peers, .. }) = &self.outcome;
@@ -234,7 +234,7 @@ pub enum RoutedOutcome {
         /// The number of holders, counting the origin and the router if they hold the group. In a batch, this
         /// refers to the first group.
         nodes: u32,
-        /// The number of holders for each [`Turn`] of a batch. Empty if all its groups have the same holders.
+        /// The number of holders for each `Turn` of a batch. Empty if all its groups have the same holders.
         turns: Vec<u32>,
         /// Holders that the router could not reach. The origin sends to them directly.
         failed: Vec<Peer>,
@@ -321,8 +321,8 @@ pub struct Cast {
     pub except: Option<MemberId>,
     /// True for `Delivery::AtMostOnce`: the broadcast is not retained, resent or deduplicated.
     pub at_most_once: bool,
-    /// Application-defined headers, as name and value. Between upgraded nodes, a batch may instead have one header
-    /// with an empty name, which holds the exclusion and the headers of each broadcast.
+    /// Application-defined headers, as name and value. A batch may instead have one header with an empty name,
+    /// which holds the exclusion and the headers of each broadcast.
     pub headers: Vec<(String, bytes::Bytes)>,
     /// For a batch, the length in bytes of each payload; the payloads are concatenated in the frame body.
     /// Empty for a single broadcast.
@@ -344,12 +344,12 @@ pub struct Turn {
 }
 
 /// The maximum number of broadcasts in a batch.
-pub const MOST_IN_RUN: usize = 256;
+pub(crate) const MOST_IN_RUN: usize = 256;
 
 impl Cast {
     /// Validates the batch layout against a frame body of `body` bytes: the lengths must add up, and the
     /// turns must be strictly ascending and in range. A single broadcast must have no turns.
-    pub fn fits(&self, body: usize) -> bool {
+    pub(crate) fn fits(&self, body: usize) -> bool {
         let lengths: u64 = self.lengths.iter().map(|length| u64::from(*length)).sum();
         // The first segment starts at index 0 and is described by `id` and `group`.
         let places = std::iter::once(0).chain(self.turns.iter().map(|turn| turn.place as usize));
@@ -426,7 +426,7 @@ impl Cast {
     }
 
     /// Iterates over the sequence number, group and payload of each broadcast, without copying `body`.
-    pub fn payloads(&self, body: &Bytes) -> impl Iterator<Item = (u64, &Group, Bytes)> {
+    pub(crate) fn payloads(&self, body: &Bytes) -> impl Iterator<Item = (u64, &Group, Bytes)> {
         let single = self.lengths.is_empty();
         let mut rest = body.clone();
         self.items().enumerate().map(move |(place, (seq, group))| {
@@ -457,14 +457,11 @@ impl Cast {
         self.lengths.push(length);
     }
 
-    /// Builds a batch of the broadcasts whose index satisfies `wanted`, copying their payloads. Returns
-    /// `None` if there are none, or if `self` is not a batch.
-    pub fn only(&self, body: &Bytes, wanted: impl Fn(usize) -> bool) -> Option<(Self, Bytes)> {
-        self.part(body, (0..self.lengths.len()).filter(|place| wanted(*place)).collect())
-    }
-
-    /// Like [`Cast::only`], for the indices in `places`. It skips the other broadcasts cheaply, unless the batch has
-    /// a table of exclusions and headers, which must be decoded entry by entry.
+    /// Builds a batch of the broadcasts at the indices `places`, copying their payloads. Returns `None` if there are
+    /// none, or if `self` is not a batch.
+    ///
+    /// It skips the other broadcasts cheaply, unless the batch has a table of exclusions and headers, which must be
+    /// decoded entry by entry.
     pub(crate) fn part(&self, body: &Bytes, places: Places) -> Option<(Self, Bytes)> {
         let places = places & Places::range(0..self.lengths.len());
         if places.is_empty() {

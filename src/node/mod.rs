@@ -60,11 +60,12 @@
 //! announcement or a broadcast can overtake a snapshot on the bulk lane. The model checker and the simulator explore
 //! those reorderings.
 
+#![cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported by `testing`"))]
+
 mod agreement;
 pub(crate) mod annotations;
 mod broadcasts;
 mod claims;
-mod compat;
 mod coordinator;
 mod digest;
 mod effect;
@@ -81,7 +82,7 @@ mod invariants;
 mod joins;
 mod maintenance;
 mod members;
-pub mod message;
+pub(crate) mod message;
 mod occupancy;
 mod outbox;
 mod outputs;
@@ -89,7 +90,7 @@ mod peers;
 mod places;
 mod published;
 mod rebalance;
-pub mod relay;
+pub(crate) mod relay;
 mod routing;
 mod rules;
 mod scans;
@@ -113,18 +114,18 @@ use occupancy::OccupancyShard;
 use outbox::{Outbox, Outboxes};
 use relay::Relay;
 
-pub use effect::{Effect, JoinRefused, JoinStart, NodeEvent, Outgoing, Ticket};
+pub use effect::{Effect, JoinRefused, JoinStart, NodeEvent, Ticket};
 pub use inspect::Counts;
-pub use members::{LocalMembers, MemberRef};
+pub(crate) use members::{LocalMembers, MemberRef};
 pub use outputs::Outbound;
 pub(crate) use outputs::{Action, Actions};
-pub use published::{Connected, Flood, Published, Route, Status};
+pub use published::{Flood, Published, Route, Status};
 pub use routing::Targets;
 pub use rules::{Mutation, Rules};
 pub use settings::Settings;
 
 /// Monotonic time since the node started.
-pub type Time = std::time::Duration;
+pub(crate) type Time = std::time::Duration;
 
 /// The routing state machine of one node. `M` is the handle through which the driver reaches a member.
 ///
@@ -139,7 +140,7 @@ pub struct Node<M> {
     versions: Counter,
     /// Allocates member numbers.
     numbers: Counter,
-    /// Allocates connection slots; see [`Connected::slot`].
+    /// Allocates connection slots; see [`Connected::slot`](published::Connected::slot).
     slots: Counter,
     published: Cell<Published>,
     maintenance: Lock<Maintenance>,

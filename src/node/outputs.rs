@@ -3,11 +3,11 @@
 use smallvec::SmallVec;
 
 use super::message::{Message, SelectiveProgress};
-use super::relay::{Acks, Confirmed, Relay};
+use super::relay::{Acks, Confirmed};
 use super::{Effect, Node, NodeEvent, Time};
 use crate::types::{Group, Lane, Peer};
 
-/// The crate's own form of an [`Effect`], with details that the public enum cannot gain without a breaking change.
+/// An [`Effect`] with the details that only the driver needs.
 #[derive(Debug)]
 pub(crate) enum Action {
     Effect(Effect),
@@ -34,13 +34,12 @@ impl From<Action> for Effect {
     }
 }
 
-/// A control-lane or bulk-lane message, including the kinds added after release 0.1.0.
+/// A control-lane or bulk-lane message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum Outbound {
-    /// A message that every release understands.
+    /// Any message but a selective acknowledgement.
     Message(Message),
-    /// Selective acknowledgements. Only for a peer that understands them.
+    /// Selective acknowledgements.
     Selective(SelectiveProgress),
 }
 
@@ -71,7 +70,7 @@ impl<M: Clone> Node<M> {
     }
 
     /// Takes all pending effects as the driver does, for a checker: the events come last.
-    #[cfg(feature = "testing")]
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn take_actions(&self) -> Actions {
         let mut actions = Actions::new();
         if self.poll_actions(&mut actions) {
@@ -89,35 +88,23 @@ impl<M: Clone> Node<M> {
     /// The node treats a returned message as sent. The caller must pass it to the transport or report the
     /// peer as down.
     pub fn poll_outbound(&self, to: &Peer, lane: Lane, now: Time) -> Option<Outbound> {
-        self.poll_lane(to, lane, now, |relay| Some(relay.poll_acks(to)?.message), Outbound::Message)
+        // The coordinator, the relay and the outbox, in that order of priority.
+        if let Some(message) = self.coordinator.with(|coordinator| coordinator.poll_transmit(to, lane, now)) {
+            return Some(Outbound::Message(message));
+        }
+        if lane != Lane::Control {
+            return None;
+        }
+        if let Some(acks) = self.poll_acks(to) {
+            return Some(acks.message);
+        }
+        let message =
+            self.outboxes.with(|outboxes| outboxes.get_mut(to)?.poll(now, self.settings.chunk_bytes));
+        message.map(Outbound::Message)
     }
 
     /// Like [`Node::poll_outbound`], for the messages of an [`Action::Acknowledge`] only.
     pub(crate) fn poll_acks(&self, to: &Peer) -> Option<Acks> {
         self.relay.with(|relay| relay.poll_acks(to))
-    }
-
-    /// Polls the coordinator, the relay and the outbox, in that order of priority.
-    pub(super) fn poll_lane<T>(
-        &self,
-        to: &Peer,
-        lane: Lane,
-        now: Time,
-        poll_relay: impl FnOnce(&mut Relay) -> Option<T>,
-        wrap: impl FnOnce(Message) -> T,
-    ) -> Option<T> {
-        if let Some(outgoing) = self.coordinator.with(|coordinator| coordinator.poll_transmit(to, lane, now))
-        {
-            return Some(wrap(outgoing.message));
-        }
-        if lane != Lane::Control {
-            return None;
-        }
-        if let Some(acks) = self.relay.with(poll_relay) {
-            return Some(acks);
-        }
-        let message =
-            self.outboxes.with(|outboxes| outboxes.get_mut(to)?.poll(now, self.settings.chunk_bytes));
-        message.map(wrap)
     }
 }

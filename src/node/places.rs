@@ -10,7 +10,7 @@ use super::message::MOST_IN_RUN;
 const WORD_BITS: usize = u64::BITS as usize;
 const WORDS: usize = MOST_IN_RUN / WORD_BITS;
 
-/// A set of indices into the broadcasts of one frame, as a bitmap. Indices from [`MOST_IN_RUN`] up are never
+/// A set of indices into the broadcasts of one frame, as a bitmap. Indices from `MOST_IN_RUN` up are never
 /// members.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Places([u64; WORDS]);

@@ -98,19 +98,19 @@ impl Published {
     }
 
     /// Returns the connection with this slot, or `None` if it is closed.
-    pub fn by_slot(&self, slot: u32) -> Option<&Connected> {
+    pub(crate) fn by_slot(&self, slot: u32) -> Option<&Connected> {
         let found = self.slots.binary_search_by_key(&slot, |(slot, _)| *slot).ok()?;
         self.connected.get(self.slots.get(found)?.1 as usize)
     }
 
     /// Returns the connection to this exact incarnation, if there is one.
-    pub fn connection(&self, peer: &Peer) -> Option<&Connected> {
+    pub(crate) fn connection(&self, peer: &Peer) -> Option<&Connected> {
         let index = self.connected.binary_search_by(|c| c.peer.node.cmp(&peer.node)).ok()?;
         self.connected.get(index).filter(|c| c.peer == *peer)
     }
 
     /// Returns `true` if this exact incarnation is connected and not suspect.
-    pub fn serves(&self, peer: &Peer) -> bool {
+    pub(crate) fn serves(&self, peer: &Peer) -> bool {
         self.connection(peer).is_some_and(|c| !c.suspect)
     }
 }

@@ -105,7 +105,7 @@ impl<M: Clone> Node<M> {
     ///
     /// # Errors
     /// [`Flood`] under the same conditions as [`Node::targets`].
-    pub fn target_peers(&self, group: &[u8], sender: ViewHash) -> Result<Vec<Peer>, Flood> {
+    pub(crate) fn target_peers(&self, group: &[u8], sender: ViewHash) -> Result<Vec<Peer>, Flood> {
         // All threads clone this node's own name, and would contend for one reference count.
         let clone = |peer: &Peer| if *peer == self.me { peer.clone_for_thread() } else { peer.clone() };
         self.decide(group, sender, clone)

@@ -25,7 +25,7 @@ use crate::runtime::sync::Mutex;
 use crate::types::{Lane, Peer, VecMap, VisitGroups};
 use crate::wire::WireError;
 use crate::wire::calls::{Declined, Service};
-use crate::wire::capabilities::{Capabilities, Capability};
+use crate::wire::capabilities::Capability;
 
 /// The period of [`Node::handle_tick`]. It exceeds the time that nodes normally need to agree on a failure.
 const TICK: Duration = Duration::from_secs(2);
@@ -281,31 +281,14 @@ impl Extension for Presences {
     }
 
     fn peer_up(&self, driver: &Arc<Driver>, session: &Arc<Session>) {
+        // A peer that was built without the feature has no entries, and must not become a directory.
+        let has_presence = session.capabilities().is_none_or(|all| all.has(Capability::Presence));
         // A session with this node's own name is with a process that supersedes it or is superseded.
-        if session.peer.node != driver.node.me().node {
+        if has_presence && session.peer.node != driver.node.me().node {
             let _ = update(driver, |state| {
                 state.add_sender(&session.peer, Some(session.clone()));
                 state.node.handle_peer_up(session.peer.clone());
             });
-        }
-    }
-
-    fn capabilities_learned(&self, driver: &Arc<Driver>, session: &Arc<Session>, learned: Capabilities) {
-        let id = link_id(&session.peer);
-        let is_current =
-            |sender: &&Arc<Sender>| sender.session.as_ref().is_some_and(|own| Arc::ptr_eq(own, session));
-        let sender = update(driver, |state| {
-            let sender = state.senders.get(&id).filter(is_current).cloned()?;
-            if learned.has(Capability::Presence) {
-                state.node.handle_peer_supported(id, learned.has(Capability::RoomQueries));
-            } else {
-                state.senders.remove(&id);
-                state.node.handle_peer_unsupported(id);
-            }
-            Some(sender)
-        });
-        if let Ok(Some(sender)) = sender {
-            sender.task.notifier.notify_one();
         }
     }
 

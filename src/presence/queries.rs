@@ -1,4 +1,4 @@
-//! The presence calls that need the capability `RoomQueries` on every peer.
+//! The presence calls that are built on queries: look-ups, counts and the stream of group events.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -37,16 +37,10 @@ struct OpenQuery<'a> {
 }
 
 impl OpenQuery<'_> {
-    /// Waits for the combined replies. Fails if a peer's release is too old to answer queries.
+    /// Waits for the combined replies.
     async fn outcome(self) -> Result<Outcome, PresenceError> {
         until_answered(self.driver, self.query, self.query).await?;
-        // Outdated peers are looked for only now, when the capabilities of all that were asked are known.
-        let (nodes, outcome) = command(self.driver, |node| (node.outdated(), node.take_outcome(self.query)))?;
-        if nodes.is_empty() {
-            outcome.ok_or(PresenceError::Stopped)
-        } else {
-            Err(PresenceError::NeedsUpgrade { nodes })
-        }
+        command(self.driver, |node| node.take_outcome(self.query))?.ok_or(PresenceError::Stopped)
     }
 }
 
@@ -74,7 +68,7 @@ impl Presence {
     /// Counts the group's entries on all nodes, without transferring them.
     ///
     /// # Errors
-    /// The same as [`Presence::watch`], and [`PresenceError::NeedsUpgrade`] while a peer runs release 0.1.1.
+    /// The same as [`Presence::watch`].
     ///
     /// # Cancel safety
     /// This method is cancel safe.
@@ -108,8 +102,8 @@ impl Muster {
     /// [`Muster::watch_groups_with`] a leave delay.
     ///
     /// # Errors
-    /// Returns a [`PresenceError`] if this node already has a stream, if a peer runs release 0.1.1, if this node
-    /// is superseded or stopped, or if its initial discovery takes longer than `join_timeout`.
+    /// Returns a [`PresenceError`] if this node already has a stream, if it is superseded or stopped, or if its
+    /// initial discovery takes longer than `join_timeout`.
     ///
     /// # Cancel safety
     /// This method is cancel safe.

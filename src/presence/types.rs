@@ -286,10 +286,10 @@ pub enum PresenceError {
         /// The rejected delay.
         given: Duration,
     },
-    /// The call needs a capability that some peers lack.
+    /// Never returned: every node that takes part in presence answers all its calls.
     #[error("this call needs the capability room-queries, which {nodes:?} lack; upgrade those nodes")]
     NeedsUpgrade {
-        /// The peers of an older release, sorted.
+        /// The peers that lack the capability, sorted.
         nodes: Vec<NodeId>,
     },
     /// This node already has a [`GroupWatcher`](super::GroupWatcher).

@@ -13,7 +13,6 @@ pub mod history;
 #[cfg(feature = "testing")]
 mod kit;
 #[cfg(feature = "testing")]
-#[doc(hidden)]
 pub mod node;
 #[cfg(feature = "testing")]
 pub mod oracle;

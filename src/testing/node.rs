@@ -1,16 +1,14 @@
-//! The driver's crate-private entry points into a [`Node`], for the checkers outside this crate.
+//! The sans-IO routing node and its messages, for simulators and model checkers.
+//!
+//! These items are internals, and may change in any release.
 
 use bytes::Bytes;
 
-use crate::node::message::Cast;
-use crate::node::relay::{Begun, Features, NewCast, Wire};
-use crate::node::{Effect, Node};
-use crate::types::Peer;
-
-/// Tells `node` that `peer` has every capability of this release.
-pub fn negotiate<M: Clone>(node: &Node<M>, peer: &Peer, wire: &mut impl Wire) {
-    node.handle_features(peer, Features::ALL, wire);
-}
+pub use crate::node::message::{Cast, DataKind, DataMessage, Message, RoutedOutcome, SelectiveProgress};
+pub use crate::node::relay::{Audience, Begun, FrameId, NewCast, Places, Received, Sent, Wire};
+pub use crate::node::{
+    Effect, JoinRefused, JoinStart, Mutation, Node, NodeEvent, Outbound, Published, Rules, Settings, Ticket,
+};
 
 /// Starts a broadcast.
 pub fn broadcast<M: Clone>(node: &Node<M>, cast: &NewCast, wire: &mut impl Wire) -> Begun {
@@ -18,8 +16,8 @@ pub fn broadcast<M: Clone>(node: &Node<M>, cast: &NewCast, wire: &mut impl Wire)
 }
 
 /// Takes the pending effects. Carrying them out may cause more.
-pub fn effects<M: Clone>(node: &Node<M>) -> Vec<Effect> {
-    node.take_actions().into_iter().map(Effect::from).collect()
+pub fn effects<M: Clone>(node: &Node<M>) -> impl Iterator<Item = Effect> + use<M> {
+    node.take_actions().into_iter().map(Effect::from)
 }
 
 /// Returns the headers of each broadcast of a frame, as the fan-out reads them.

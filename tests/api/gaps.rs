@@ -1,13 +1,13 @@
 //! "Delivered or told": members receive every acknowledged broadcast or get a gap, and get none without a fault.
 
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use muster_router::transport::Lane;
 use muster_router::transport::link::LinkConfig;
-use muster_router::transport::memory::{Fault, MemoryTransport, Network};
-use muster_router::transport::{Frame, Inbound, Lane, Receiver, SendError, Transport, TransportError};
+use muster_router::transport::memory::{Fault, Network};
 use muster_router::{
-    Delivered, Gap, GapCause, Membership, Message, Muster, NodeId, Peer, Received, Subscriber, Subscription,
+    Delivered, Gap, GapCause, Membership, Message, Muster, NodeId, Received, Subscriber, Subscription,
 };
 use tokio::time::sleep;
 
@@ -486,97 +486,4 @@ async fn a_shutdown_reports_the_broadcasts_that_it_could_not_send() {
     a.shutdown().await;
     sleep(MINUTE).await;
     assert_eq!((log.take(), idle.take()), (vec!["Disconnected a 3".to_owned()], vec![]));
-}
-
-/// A transport of a cluster with nodes of release 0.1.0, which have no capabilities and mark no shutdown.
-struct Mixed {
-    inner: MemoryTransport,
-    old: bool,
-    receiver: OnceLock<Arc<WithoutGoodbye>>,
-}
-
-/// Forwards every report except `peer_left`.
-struct WithoutGoodbye(Inbound);
-
-impl Receiver for WithoutGoodbye {
-    fn peer_up(&self, peer: Peer) {
-        self.0.peer_up(peer);
-    }
-    fn peer_suspect(&self, peer: &Peer) {
-        self.0.peer_suspect(peer);
-    }
-    fn peer_resumed(&self, peer: &Peer) {
-        self.0.peer_resumed(peer);
-    }
-    fn peer_down(&self, peer: &Peer) {
-        self.0.peer_down(peer);
-    }
-    fn discovery_settled(&self) {
-        self.0.discovery_settled();
-    }
-    fn frame(&self, peer: &Peer, frame: Frame) {
-        self.0.frame(peer, frame);
-    }
-}
-
-impl Mixed {
-    async fn start(network: &Network, name: &str, old: bool) -> Muster {
-        let transport = Self { inner: network.node(name), old, receiver: OnceLock::new() };
-        let muster = Muster::builder("rooms").transport(transport).start().await.unwrap();
-        muster.until_ready(WATCHDOG).await.unwrap();
-        muster
-    }
-
-    /// Makes an old node's responses empty, and addresses its gap reports to a service that does not exist.
-    fn downgrade(&self, frame: Frame) -> Frame {
-        match frame.head[..] {
-            [1, 0, 2, 1, _] if self.old => Frame::new(frame.lane, frame.head.clone(), ""),
-            [1, 0, 2, 0, call, 5] if self.old => Frame::new(frame.lane, vec![1, 0, 2, 0, call, 99], ""),
-            _ => frame,
-        }
-    }
-}
-
-#[async_trait::async_trait]
-impl Transport for Mixed {
-    fn node(&self) -> &NodeId {
-        self.inner.node()
-    }
-    async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
-        let receiver = self.receiver.get_or_init(|| Arc::new(WithoutGoodbye(inbound.clone())));
-        self.inner.start(crate::support::inbound(receiver, inbound.terms().clone())).await
-    }
-    async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        self.inner.send(to, self.downgrade(frame)).await
-    }
-    fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        self.inner.try_send(to, self.downgrade(frame))
-    }
-    fn max_frame(&self) -> usize {
-        self.inner.max_frame()
-    }
-    async fn shutdown(&self) {
-        self.inner.shutdown().await;
-    }
-}
-
-// Catches: a gap for each old node that an upgrade replaces; no gap when an old node returns from a cut
-#[tokio::test(start_paused = true)]
-async fn an_old_node_raises_no_gap_when_it_drains_and_leaves_but_one_when_it_returns() {
-    let network = Network::new();
-    let b = Mixed::start(&network, "b", true).await;
-    b.broadcast("room", "before the upgrade").await.unwrap();
-    let a = Mixed::start(&network, "a", false).await;
-    let (log, _member) = watch(&a, "room").await;
-    network.cut("a", "b");
-    sleep(OUTAGE).await;
-    network.heal_all();
-    sleep(SECOND).await;
-    assert_eq!(log.take(), ["PeerLost b 0", "NoRecord b 0"]);
-
-    b.drain(WATCHDOG).await.unwrap();
-    b.shutdown().await;
-    let _b = Mixed::start(&network, "b", false).await;
-    sleep(MINUTE).await;
-    assert_eq!(log.take(), [""; 0]);
 }

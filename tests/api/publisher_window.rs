@@ -4,11 +4,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
-use muster_router::transport::memory::{MemoryTransport, Network};
-use muster_router::transport::{Frame, Inbound, SendError, Transport, TransportError};
-use muster_router::{Capabilities, Membership, Muster, NodeId, Peer, Publisher};
+use muster_router::transport::Transport;
+use muster_router::transport::memory::Network;
+use muster_router::{Membership, Muster, Publisher};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -62,11 +61,11 @@ fn set_delay(network: &Network, [one, other]: [&str; 2], delay: Duration) {
 }
 
 /// Starts a, b and c, of which b has an uplink of 100 Mbit/s.
-async fn cluster_with_slow_router<T: Transport>(transport: impl Fn(&str) -> T) -> [Muster; 3] {
+async fn cluster_with_slow_router(network: &Network) -> [Muster; 3] {
     let start = |transport: Box<dyn Transport>| Muster::builder("rooms").transport(transport).start();
-    let a = start(Box::new(transport("a"))).await.unwrap();
-    let b = start(Box::new(Throttled::new(transport("b")))).await.unwrap();
-    let c = start(Box::new(transport("c"))).await.unwrap();
+    let a = start(Box::new(network.node("a"))).await.unwrap();
+    let b = start(Box::new(Throttled::new(network.node("b")))).await.unwrap();
+    let c = start(Box::new(network.node("c"))).await.unwrap();
     let all = [a, b, c];
     settle(&all).await;
     all
@@ -109,7 +108,7 @@ async fn assert_short_queue(origin: &Muster, rooms: Rooms, publishers: usize) {
 async fn many_quiet_groups_have_a_short_queue_behind_their_router() {
     for publishers in [1, 16] {
         let network = Network::new();
-        let [a, _b, c] = cluster_with_slow_router(|name| network.node(name)).await;
+        let [a, _b, c] = cluster_with_slow_router(&network).await;
         assert_short_queue(&a, Rooms::new(&c, "b").await, publishers).await;
     }
 }
@@ -197,7 +196,7 @@ async fn a_long_path_behind_the_router_is_filled() {
 #[tokio::test(start_paused = true)]
 async fn a_long_path_with_a_bottleneck_is_kept_busy() {
     let network = Network::new();
-    let [a, _b, c] = cluster_with_slow_router(|name| network.node(name)).await;
+    let [a, _b, c] = cluster_with_slow_router(&network).await;
     let rooms = Rooms::new(&c, "b").await;
     set_delay(&network, ["b", "c"], FAR);
     let took = rooms.burst(&mut a.publisher(), 1024).await;
@@ -350,56 +349,4 @@ async fn a_rollout_does_not_stall_a_steady_stream() {
     };
     let slowest = slowest_beside(&a, &rooms, &b, rollout).await;
     assert!(slowest <= TICK / 10, "{slowest:?}");
-}
-
-/// A transport whose node reports only the capabilities of an earlier release.
-struct Released {
-    inner: MemoryTransport,
-    capabilities: u64,
-}
-
-impl Released {
-    fn rewrite(&self, frame: Frame) -> Frame {
-        let is_answer = frame.head.starts_with(&[1, 0, 2, 1]);
-        // The first byte has the capabilities that every build of this release reports.
-        if is_answer && frame.body.len() == 8 && frame.body[0] == 0xbf {
-            return Frame::new(frame.lane, frame.head, self.capabilities.to_le_bytes().to_vec());
-        }
-        frame
-    }
-}
-
-#[async_trait]
-impl Transport for Released {
-    fn node(&self) -> &NodeId {
-        self.inner.node()
-    }
-    async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
-        self.inner.start(inbound).await
-    }
-    async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        self.inner.send(to, self.rewrite(frame)).await
-    }
-    fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        self.inner.try_send(to, self.rewrite(frame))
-    }
-    fn max_frame(&self) -> usize {
-        self.inner.max_frame()
-    }
-    async fn shutdown(&self) {
-        self.inner.shutdown().await;
-    }
-}
-
-// Catches: a window that needs a message which release 0.1.0, 0.1.1 or 0.1.2 does not send
-#[tokio::test(start_paused = true)]
-async fn the_window_needs_no_capability() {
-    for capabilities in [0, 0x4eaf, 0xf_debf] {
-        let network = Network::new();
-        let [a, b, c] =
-            cluster_with_slow_router(|name| Released { inner: network.node(name), capabilities }).await;
-        let rooms = Rooms::new(&c, "b").await;
-        assert_ne!(a.summary().capabilities[b.node()], Capabilities::current());
-        assert_short_queue(&a, rooms, 1).await;
-    }
 }

@@ -3,6 +3,8 @@
 //!
 //! `cargo test --release --test footprint memory -- --nocapture` prints the figures.
 
+#![cfg(feature = "testing")]
+
 // Debug builds allocate for their invariant checks, and use too few groups.
 #[cfg(not(debug_assertions))]
 #[path = "../../benches/memory/pair.rs"]
@@ -13,9 +15,11 @@ use std::time::Duration;
 
 use allocation_counter::{AllocationInfo, measure};
 use bytes::Bytes;
-use muster_router::node::message::{Cast, DataMessage};
-use muster_router::node::relay::{Audience, Begun, NewCast, Sent, Wire};
-use muster_router::node::{Effect, JoinStart, Node, Settings, Status, Ticket};
+use muster_router::testing::node::{
+    Audience, Begun, Cast, DataMessage, Effect, JoinStart, NewCast, Node, Outbound, Places, Sent, Settings,
+    Ticket, Wire, effects,
+};
+use muster_router::transport::Lane;
 use muster_router::*;
 
 type Time = Duration;
@@ -90,7 +94,8 @@ impl Nodes {
             let mut idle = true;
             for at in 0..self.nodes.len() {
                 while self.nodes[at].work(self.now) {}
-                while let Some(effect) = self.step(at, |node, _, _| node.poll_effect()) {
+                let mut pending = self.step(at, |node, _, _| effects(node));
+                for effect in pending.by_ref() {
                     idle = false;
                     match effect {
                         Effect::Transmit(to) => self.transmit(at, &to),
@@ -99,6 +104,7 @@ impl Nodes {
                         _ => {}
                     }
                 }
+                self.step(at, |_, _, _| drop(pending));
                 while let Some((to, message, body)) = self.out[at].0.pop_front() {
                     idle = false;
                     self.deliver_frame(at, &to, message, body);
@@ -111,25 +117,27 @@ impl Nodes {
     }
 
     fn transmit(&mut self, at: usize, to: &Peer) {
-        while let Some(outgoing) = self.step(at, |node, _, now| node.poll_transmit(to, now)) {
+        let poll =
+            |node: &Node<u64>, now| Lane::ALL.into_iter().find_map(|lane| node.poll_outbound(to, lane, now));
+        while let Some(outgoing) = self.step(at, |node, _, now| poll(node, now)) {
             let (there, from) = (self.at(to), self.nodes[at].me().clone());
-            let message = outgoing.message.clone();
+            let message = outgoing.clone();
             // Each node frees its own allocations, so that the per-node figures stay separate.
             self.step(at, |_, _, _| drop(outgoing));
-            self.step(there, |node, out, now| {
-                let mine = message.clone();
-                node.handle_message(&from, mine, out, now);
+            self.step(there, |node, out, now| match message.clone() {
+                Outbound::Message(mine) => node.handle_message(&from, mine, out, now),
+                Outbound::Selective(mine) => node.handle_selective(&from, mine, out),
             });
         }
     }
 
     fn deliver_frame(&mut self, from: usize, to: &Peer, message: DataMessage, body: Bytes) {
         let (at, from) = (self.at(to), self.nodes[from].me().clone());
-        let delivery = self.step(at, |node, out, now| node.handle_data_frame(&from, message, body, out, now));
+        let delivery = self.step(at, |node, out, now| node.receive_frame(&from, message, body, out, now));
         if let Some(delivery) = delivery {
             self.step(at, |node, _, _| {
                 assert!(!node.local_members(delivery.cast.group.as_bytes()).is_empty());
-                node.delivered(&from, delivery.hop);
+                node.complete(&delivery.frame, Places::ALL);
             });
         }
     }
@@ -249,7 +257,7 @@ fn a_broadcast_allocates_a_bounded_number_of_times() {
                 audience: Audience::Group,
                 ticket: Some(Ticket(1)),
             };
-            let begun = cluster.step(0, |node, out, _| node.broadcast(new, out));
+            let begun = cluster.step(0, |node, out, _| testing::node::broadcast(node, &new, out));
             assert!(matches!(begun, Begun::Sent { .. }));
             cluster.run();
         }

@@ -11,9 +11,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_router::node::message::{Cast, DataMessage, Message};
-use muster_router::node::relay::{Audience, Begun, NewCast, Places, Sent, Wire};
-use muster_router::node::{Effect, JoinStart, Node, Outbound, Settings, Status, Ticket};
+use muster_router::testing::node::{
+    Audience, Begun, Cast, DataMessage, Effect, JoinStart, Message, NewCast, Node, Outbound, Places, Sent,
+    Settings, Ticket, Wire,
+};
 use muster_router::testing::{control_head, data_head, node as entry};
 use muster_router::transport::Lane;
 use muster_router::*;
@@ -190,7 +191,6 @@ impl Cluster {
     fn up(&mut self, at: usize, other: usize) {
         let (node, out) = (self.nodes[at].as_ref().unwrap(), &mut self.out[at]);
         node.handle_peer_up(self.peers[other].clone(), out, self.now);
-        entry::negotiate(node, &self.peers[other], out);
     }
 
     fn start(&mut self, at: usize) {

@@ -9,13 +9,15 @@
 
 use std::time::Duration;
 
-use muster_router::node::message::{Cast, DataKind, DataMessage, Message};
-use muster_router::node::relay::{Sent, Wire};
-use muster_router::node::{JoinRefused, JoinStart, Route, Settings, Status, Ticket};
+use muster_router::testing::node::{
+    Cast, DataKind, DataMessage, JoinRefused, JoinStart, Message, Sent, Settings, Ticket, Wire, effects,
+};
 use muster_router::testing::oracle::Joined;
 use muster_router::testing::sim::{CastKind, Cluster, Place, Step};
 use muster_router::transport::Lane;
-use muster_router::{Config, Group, Incarnation, NodeId, Peer, Ring, Standing, ViewHash, key_hash};
+use muster_router::{
+    Config, Group, Incarnation, NodeId, Peer, Ring, Route, Standing, Status, ViewHash, key_hash,
+};
 
 use crate::runner::sized;
 
@@ -1314,7 +1316,7 @@ fn tr_06_swap_two_fields() {
             node.handle_peer_up(peer.clone(), &mut NullWire, now);
             node.handle_peer_up(other.clone(), &mut NullWire, now);
             node.handle_peer_down(&peer, &mut NullWire, now);
-            muster_router::testing::node::effects(node);
+            drop(effects(node));
         }
         done.store(true, std::sync::atomic::Ordering::Relaxed);
     });

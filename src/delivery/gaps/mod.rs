@@ -131,10 +131,6 @@ enum Farewell {
 
 #[derive(Clone, Debug, Default)]
 struct Connected {
-    /// Whether the peer sends and accepts reports. `None` until its capabilities are known.
-    reports: Option<bool>,
-    /// True if the peer is known to accept reports with sequence numbers.
-    reads_numbers: bool,
     /// The peer's broadcasts that had been delivered when the session began. Kept until its first report.
     delivered: Option<DeliveredSet>,
     /// `Some` if the peer was absent before this session.
@@ -165,13 +161,9 @@ struct SentReport {
 
 #[derive(Clone, Debug)]
 struct Absent {
-    /// True if the peer is known to accept reports, so that it gets one as soon as it returns.
-    reports: bool,
-    /// True if the peer is known to accept reports with sequence numbers.
-    reads_numbers: bool,
     since: Time,
     record: Record,
-    /// False once the record has been dropped, because it expired, exceeded the limits, or the peer cannot read it.
+    /// False once the record has been dropped, because it expired or exceeded the limits.
     recording: bool,
     /// The first generation whose join may have completed without the peer. Until the peer notices the end of
     /// the session, it neither delivers to such a member nor records the broadcast.
@@ -292,11 +284,6 @@ impl Gaps {
             && !self.absent_but_running.contains(peer)
     }
 
-    /// Returns false for a connected peer of an older release, which neither sends nor accepts reports.
-    pub(crate) fn sends_reports(&self, peer: &Peer) -> bool {
-        self.connected.get(peer).is_none_or(|connected| connected.reports != Some(false))
-    }
-
     /// Returns false while [`Gaps::handle_heard`] would have no effect, so that the driver can skip that call.
     pub(crate) fn needs_frames(&self) -> bool {
         self.connected.values().any(|connected| connected.heard_at.is_none())
@@ -306,7 +293,7 @@ impl Gaps {
     pub(crate) fn awaited(&self) -> impl Iterator<Item = &Peer> {
         let done = |connected: &Connected| {
             let confirmed = connected.last_report_sent && connected.in_flight.is_none();
-            confirmed || connected.reports == Some(false) || connected.farewell != Farewell::None
+            confirmed || connected.farewell != Farewell::None
         };
         self.connected.iter().filter(move |(_, connected)| !done(connected)).map(|(peer, _)| peer)
     }
@@ -374,8 +361,6 @@ impl Gaps {
             }
             connected.returned = Some(Returned { at: now.time, grace_from: absent.grace_from });
             connected.unsent = absent.record;
-            connected.reports = if absent.reports { Some(true) } else { None };
-            connected.reads_numbers = absent.reads_numbers;
         } else if self.has_broadcast {
             connected.unsent.unlisted = Unlisted::BeforeSession;
         }
@@ -404,22 +389,6 @@ impl Gaps {
         }
     }
 
-    /// Handles the peer's capabilities, once per session. `reports` is false for an older release.
-    pub(crate) fn handle_capabilities(&mut self, peer: &Peer, reports: bool, now: Now) {
-        let Some(connected) = self.connected.get_mut(peer) else { return };
-        connected.reports = Some(reports);
-        if !reports {
-            self.unlisted_before_session(peer, now);
-        }
-    }
-
-    /// Starts sending reports with sequence numbers to `peer`, which has the capability.
-    pub(crate) fn enable_numbers(&mut self, peer: &Peer) {
-        if let Some(connected) = self.connected.get_mut(peer) {
-            connected.reads_numbers = true;
-        }
-    }
-
     /// Handles the transport's report that `peer` has shut down in order.
     pub(crate) fn handle_goodbye(&mut self, peer: &Peer) {
         if let Some(connected) = self.connected.get_mut(peer) {
@@ -434,37 +403,15 @@ impl Gaps {
         }
     }
 
-    /// Notes that the session of a draining peer is about to end although its link works.
-    ///
-    /// An older release closes a session in the same way whether it shuts down or gives this node up, so for such a
-    /// peer this counts as a goodbye. If it returns after all, members get a gap then.
-    pub(crate) fn handle_drained_exit(&mut self, peer: &Peer) {
-        if self.connected.get(peer).is_some_and(|connected| connected.reports == Some(false)) {
-            self.handle_goodbye(peer);
-        }
-    }
-
     /// Handles the end of a session. Call it before the node handles it, so that no broadcast goes unrecorded.
     /// All joins below generation `oldest_pending` have ended.
     pub(crate) fn handle_peer_down(&mut self, peer: &Peer, oldest_pending: u64, now: Now) {
         let Some(connected) = self.connected.remove(peer) else { return };
-        let Connected {
-            reports,
-            reads_numbers,
-            returned,
-            heard_at,
-            farewell,
-            unsent: mut record,
-            in_flight,
-            ..
-        } = connected;
+        let Connected { returned, heard_at, farewell, unsent: mut record, in_flight, .. } = connected;
         let farewell = if self.rules.breaks(Mutation::FarewellIgnored) { Farewell::None } else { farewell };
-        // An older release sends no last report, so its goodbye counts as an orderly end.
-        let orderly =
-            farewell == Farewell::LastReport || (farewell, reports) == (Farewell::Goodbye, Some(false));
+        let orderly = farewell == Farewell::LastReport;
         let may_return = farewell <= Farewell::Refused && (heard_at.is_some() || returned.is_some());
-        // An older release returns without a record.
-        let expected = may_return && reports != Some(false) && !self.rules.breaks(Mutation::NoGracePeriod);
+        let expected = may_return && !self.rules.breaks(Mutation::NoGracePeriod);
         if !orderly && !expected {
             self.tell_lost(peer, now);
         }
@@ -483,8 +430,6 @@ impl Gaps {
             Some(_) | None => now.time,
         };
         let mut absent = Absent {
-            reports: reports == Some(true),
-            reads_numbers,
             since: now.time,
             record,
             recording: true,
@@ -495,7 +440,7 @@ impl Gaps {
             agreed_at: None,
             outlived: false,
         };
-        if reports == Some(false) || self.rules.breaks(Mutation::RecordNotKept) {
+        if self.rules.breaks(Mutation::RecordNotKept) {
             absent.stop_recording();
         }
         self.absent.insert(peer.clone(), absent);
@@ -517,16 +462,12 @@ impl Gaps {
         let mut due = Vec::new();
         for (peer, connected) in &mut self.connected {
             let is_last = self.leaving.is_some() && !connected.last_report_sent;
-            let may_send = connected.reports == Some(true) && connected.in_flight.is_none();
-            if !may_send || (!is_last && connected.unsent.is_empty()) {
+            if connected.in_flight.is_some() || (!is_last && connected.unsent.is_empty()) {
                 continue;
             }
             let mut record = std::mem::take(&mut connected.unsent);
             if is_last && let Some(unlisted) = self.leaving {
                 record.unlisted = record.unlisted.max(unlisted);
-            }
-            if !connected.reads_numbers {
-                record.forget_numbers();
             }
             self.last_report += 1;
             let report = record.to_report(is_last);

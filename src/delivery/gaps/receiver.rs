@@ -151,7 +151,7 @@ impl Gaps {
     }
 
     /// Tells the members that predate the session that they may lack any of the peer's earlier broadcasts.
-    pub(super) fn unlisted_before_session(&mut self, peer: &Peer, now: Now) {
+    fn unlisted_before_session(&mut self, peer: &Peer, now: Now) {
         let connected = self.connected.get(peer);
         let returned = connected.is_some_and(|connected| connected.returned.is_some());
         let cause = if returned { GapCause::NoRecord } else { GapCause::FirstMeeting };

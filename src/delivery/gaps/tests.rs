@@ -1,4 +1,4 @@
-//! Tests of the cases that the simulator does not reach: older releases, limits, timers and the encoding.
+//! Tests of the cases that the simulator does not reach: limits, timers and the encoding.
 
 use super::record::Run;
 use super::*;
@@ -22,10 +22,9 @@ fn gaps() -> Gaps {
     with_limits(Limits::for_frames(usize::MAX))
 }
 
-fn meet(gaps: &mut Gaps, name: &str, reports: bool, now: Now) {
+fn meet(gaps: &mut Gaps, name: &str, now: Now) {
     gaps.handle_peer_up(&peer(name), None, now);
     gaps.handle_heard(&peer(name), now);
-    gaps.handle_capabilities(&peer(name), reports, now);
 }
 
 fn notices(gaps: &mut Gaps) -> Vec<(GapCause, Range<u64>)> {
@@ -73,51 +72,36 @@ fn golden_bytes_of_a_numbered_report() {
 }
 
 /// Returns the report to a peer that returns after it had not confirmed the broadcasts `numbers` to "room".
-fn report_of_abandoned(reads_numbers: bool, numbers: impl Iterator<Item = u64>) -> Report {
+fn report_of_abandoned(numbers: impl Iterator<Item = u64>) -> Report {
     let mut gaps = gaps();
-    meet(&mut gaps, "b", true, at(0, 0));
-    if reads_numbers {
-        gaps.enable_numbers(&peer("b"));
-    }
+    meet(&mut gaps, "b", at(0, 0));
     gaps.handle_peer_down(&peer("b"), 0, at(1, 0));
     gaps.handle_abandoned(&peer("b"), numbers.map(|seq| (seq, Group::from("room"))));
     gaps.handle_peer_up(&peer("b"), None, at(2, 0));
     Report::decode(&reports(&mut gaps)[0].encode())
 }
 
-// Catches: a numbered report to release 0.1.2, which would take it for malformed and tell all its members
 #[test]
-fn only_a_peer_with_the_capability_gets_numbers() {
-    assert_eq!(report_of_abandoned(false, 1..301), report(false, Unlisted::None, &[("room", 300)]));
+fn abandoned_broadcasts_are_reported_with_their_numbers() {
     let runs = [Run { first: 1, len: 255 }, Run { first: 256, len: 45 }];
-    assert_eq!(report_of_abandoned(true, 1..301).runs, [runs]);
+    assert_eq!(report_of_abandoned(1..301).runs, [runs]);
+}
+
+// A 0.1.5 peer leaves the numbers out until it has this node's capabilities.
+#[test]
+fn a_report_without_numbers_raises_its_whole_count() {
+    let mut gaps = gaps();
+    meet(&mut gaps, "b", at(0, 1));
+    gaps.handle_report(&peer("b"), Report::decode(b"\x00\x00\x01\x04room\xac\x02"), None, at(0, 1));
+    assert_eq!(gaps.poll_notice().unwrap().known, Some((Group::from("room"), 300)));
+    assert_eq!(gaps.poll_notice(), None);
 }
 
 #[test]
 fn broadcasts_beyond_the_limit_on_numbers_are_counted_and_never_discounted() {
-    let mut sent = report_of_abandoned(true, (0..40_000).map(|index| 2 * index));
+    let mut sent = report_of_abandoned((0..40_000).map(|index| 2 * index));
     sent.discount(|_| true);
     assert_eq!(sent, report(false, Unlisted::None, &[("room", 40_000 - 32_768)]));
-}
-
-// Catches: a rolling upgrade that raises gaps on new members, or at each goodbye of an old node
-#[test]
-fn an_older_release_raises_gaps_only_where_a_broadcast_may_be_missing() {
-    let mut gaps = gaps();
-    meet(&mut gaps, "old", false, at(0, 0));
-    gaps.handle_drained_exit(&peer("old"));
-    gaps.handle_peer_down(&peer("old"), 5, at(1, 5));
-    assert_eq!(notices(&mut gaps), []);
-
-    meet(&mut gaps, "other", false, at(2, 5));
-    gaps.handle_peer_down(&peer("other"), 6, at(3, 6));
-    gaps.handle_broadcast(&Group::from("room"));
-    assert!(!gaps.absent[&peer("other")].recording, "an older release cannot read a record");
-    meet(&mut gaps, "other", false, at(4, 6));
-    let expected = [(GapCause::FirstMeeting, 0..5), (GapCause::PeerLost, 0..6), (GapCause::NoRecord, 0..6)];
-    assert_eq!(notices(&mut gaps), expected);
-    gaps.handle_shutdown(false);
-    assert_eq!((reports(&mut gaps), gaps.awaited().count()), (vec![], 0));
 }
 
 // Catches: a node whose only broadcast went to one node, and was lost with a session in which that said nothing
@@ -127,7 +111,7 @@ fn a_forgotten_broadcast_to_one_node_is_reported_at_the_first_meeting() {
     gaps.handle_peer_up(&peer("b"), None, at(0, 0));
     gaps.handle_peer_down(&peer("b"), 0, at(1, 0));
     gaps.handle_abandoned(&peer("b"), [(1, Group::from("room"))].into_iter());
-    meet(&mut gaps, "b", true, at(2, 0));
+    meet(&mut gaps, "b", at(2, 0));
     assert_eq!(reports(&mut gaps), [report(false, Unlisted::BeforeSession, &[])]);
 }
 
@@ -135,7 +119,7 @@ fn a_forgotten_broadcast_to_one_node_is_reported_at_the_first_meeting() {
 #[test]
 fn a_goodbye_without_a_last_report_is_a_possible_gap_but_no_absence() {
     let mut gaps = gaps();
-    meet(&mut gaps, "b", true, at(0, 1));
+    meet(&mut gaps, "b", at(0, 1));
     gaps.handle_goodbye(&peer("b"));
     gaps.handle_peer_down(&peer("b"), 2, at(1, 2));
     gaps.handle_timeout(true, at(100, 9));
@@ -146,7 +130,7 @@ fn a_goodbye_without_a_last_report_is_a_possible_gap_but_no_absence() {
 #[test]
 fn a_record_survives_until_its_own_report_is_confirmed() {
     let (mut gaps, b, room) = (gaps(), peer("b"), Group::from("room"));
-    meet(&mut gaps, "b", true, at(0, 0));
+    meet(&mut gaps, "b", at(0, 0));
     let mut numbers = Vec::new();
     for count in 1..4 {
         gaps.handle_peer_down(&b, 0, at(1, 0));
@@ -169,7 +153,7 @@ fn records_are_bounded_in_bytes_time_and_number() {
     let mut gaps = with_limits(Limits { record_bytes: 1_000, total_bytes: 2_500 });
     for number in 0..MAX_ABSENT + 10 {
         let name = format!("n{number}");
-        meet(&mut gaps, &name, true, at(0, 0));
+        meet(&mut gaps, &name, at(0, 0));
         gaps.handle_peer_down(&peer(&name), 0, at(0, 0));
         gaps.handle_broadcast(&Group::from(&name));
         gaps.handle_abandoned(&peer(&name), (0..5).map(|index| (2 * index, Group::from(&name))));
@@ -181,14 +165,14 @@ fn records_are_bounded_in_bytes_time_and_number() {
     assert!(sizes().all(|bytes| bytes <= 1_000) && sizes().sum::<usize>() + run_bytes <= 2_500);
     gaps.handle_timeout(true, at(RECORD_TTL.as_secs(), 0));
     assert!(!gaps.needs_broadcasts());
-    meet(&mut gaps, "n500", true, at(RECORD_TTL.as_secs(), 0));
+    meet(&mut gaps, "n500", at(RECORD_TTL.as_secs(), 0));
     assert_eq!(reports(&mut gaps), [report(false, Unlisted::BeforeSession, &[])]);
 }
 
 /// Peer b, met at second 0, is lost at second 1 with three members here.
 fn lost(refused: bool) -> Gaps {
     let mut gaps = gaps();
-    meet(&mut gaps, "b", true, at(0, 1));
+    meet(&mut gaps, "b", at(0, 1));
     if refused {
         gaps.handle_refused(&peer("b"));
     }
@@ -267,7 +251,7 @@ fn only_a_session_that_lasts_restarts_the_grace_period() {
     for (session, expected) in [(0, 2), (1, 0)] {
         let mut gaps = lost(false);
         for second in [3, 6] {
-            meet(&mut gaps, "b", true, at(second, 3));
+            meet(&mut gaps, "b", at(second, 3));
             gaps.handle_peer_down(&peer("b"), 3, at(second + session, 3));
             gaps.handle_timeout(true, at(second + 3, 3));
         }

@@ -172,7 +172,7 @@ fn wake_guarded(waker: Waker) {
 // The writing side.
 impl Mailbox {
     pub(crate) fn new(options: MailboxOptions, memory: Arc<SharedMemory>) -> Self {
-        // A chosen capacity keeps its meaning from release 0.1.0: an unread mailbox overflows at once.
+        // A chosen capacity is a hard limit: an unread mailbox overflows at once.
         let reader = if options.has_default_capacity() { Reader::New } else { Reader::Slow };
         Self {
             state: Mutex::new(State { reader, thread: this_thread(), ..State::default() }),

@@ -70,7 +70,7 @@ fn take_fitting<T>(mut next: impl FnMut() -> Option<T>, bytes: impl Fn(&T) -> us
 
 impl Link {
     /// Takes the cumulative acknowledgement and the routing results, if either is pending.
-    pub(super) fn poll_progress(&mut self) -> Option<Progress> {
+    fn poll_progress(&mut self) -> Option<Progress> {
         if self.owes_progress() { Some(self.take_progress()) } else { None }
     }
 
@@ -121,7 +121,7 @@ impl Relay {
     }
 
     /// Handles a peer's cumulative acknowledgement and its routing results.
-    pub fn handle_progress(&mut self, from: &Peer, progress: Progress, wire: &mut impl Wire) {
+    pub(crate) fn handle_progress(&mut self, from: &Peer, progress: Progress, wire: &mut impl Wire) {
         self.handle_acks(from, progress, None, wire);
     }
 

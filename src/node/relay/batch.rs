@@ -13,8 +13,6 @@
 //! * A broadcast is appended only if it would take the same path on its own: the same router and view hash,
 //!   or the same targets. Otherwise it could follow a routing decision that predates a completed join.
 //! * Appending never lets a broadcast overtake an earlier one to the same group.
-//! * A batch is annotated, and an annotated one grows, only while every peer can read it. Any peer that was
-//!   connected when a broadcast began may get it in a flood.
 //! * A router splits a batch whose groups have different holders. Receivers therefore deduplicate individual
 //!   broadcasts, not batches.
 //!
@@ -34,7 +32,6 @@ use crate::types::{BroadcastId, Peer};
 
 use super::flow::LinkWindow;
 use super::link::Link;
-use super::links::Links;
 use super::open::{OpenBatch, content_bytes};
 use super::origin::{FrameKind, Plan, RouteRequest};
 use super::outputs::Outputs;
@@ -76,8 +73,6 @@ pub(super) fn is_annotated(broadcast: &NewCast) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Batching {
     threshold: usize,
-    /// True if every peer understands annotated batches.
-    may_annotate: bool,
     /// True if a batch has been held since the last [`Relay::release`].
     held: bool,
     /// Restricts batches to a single group until the next timer tick. Set when a router fails to reach a
@@ -88,7 +83,7 @@ pub(super) struct Batching {
 
 impl Batching {
     pub(super) fn new(threshold: usize) -> Self {
-        Self { threshold, may_annotate: true, held: false, single_group_batches: false }
+        Self { threshold, held: false, single_group_batches: false }
     }
 
     /// The number of unacknowledged broadcasts, or of at-most-once frames on a link, at which batching starts.
@@ -101,23 +96,12 @@ impl Batching {
         self.held
     }
 
-    /// True if an acknowledged broadcast is eligible for batching.
-    pub(super) fn accepts(&self, broadcast: &NewCast) -> bool {
-        is_small(broadcast) && (self.may_annotate || !is_annotated(broadcast))
-    }
-
     /// Records that a batch is held. The first one since the last release requests the next release.
     pub(super) fn hold(&mut self, outputs: &mut Outputs) {
         if !self.held {
             outputs.request_release();
         }
         self.held = true;
-    }
-
-    /// Records whether every peer understands annotated batches. Call it after each change to the links.
-    pub(super) fn check_annotation_support(&mut self, links: &Links) {
-        let reads = |link: &Link| link.features.is_some_and(|features| features.annotated_batches);
-        self.may_annotate = links.iter().all(reads);
     }
 
     /// Limits batches to one group each until the next timer tick.
@@ -131,16 +115,6 @@ impl Batching {
 }
 
 impl Relay {
-    /// Handles the capabilities of `peer`: `reads` is true if it can decode annotated batches. Such batches that this
-    /// node has queued for it as router are sent if it does, and are otherwise left to their origins.
-    pub(super) fn handle_annotation_support(&mut self, peer: &Peer, reads: bool, wire: &mut impl Wire) {
-        let Some(link) = self.link(peer) else { return };
-        if link.has_annotated_forward() {
-            if reads { self.handle_room(peer, wire) } else { self.fail_relay_target(peer) }
-        }
-        self.batching.check_annotation_support(&self.links);
-    }
-
     /// True if this broadcast may be held or appended to a held batch.
     pub(super) fn may_batch(&self, broadcast: &NewCast, plan: &Plan) -> bool {
         let first_link = || plan.frames.first().and_then(|(peer, _)| self.link(peer));
@@ -149,7 +123,7 @@ impl Relay {
         let is_stalled = |peer: &Peer| self.link(peer).is_some_and(Link::is_stalled);
         plan.reach == Reach::Targeted
             && self.open.load().count >= self.batching.threshold
-            && self.batching.accepts(broadcast)
+            && is_small(broadcast)
             && plan.frames.iter().all(|(peer, _)| !is_stalled(peer))
             && first_link().is_none_or(|link| link.unsent.len() < MAX_HELD_BATCHES)
     }
@@ -161,7 +135,7 @@ impl Relay {
         broadcast: &NewCast,
         world: &impl World,
     ) -> Option<BroadcastId> {
-        if !self.batching.held || !self.batching.accepts(broadcast) || self.is_lagging(&broadcast.group) {
+        if !self.batching.held || !is_small(broadcast) || self.is_lagging(&broadcast.group) {
             return None;
         }
         let (first, last) = self.open.last()?;
@@ -219,7 +193,7 @@ impl Relay {
         broadcast: &NewCast,
         plan: &Plan,
     ) -> Option<BroadcastId> {
-        if !self.batching.accepts(broadcast) {
+        if !is_small(broadcast) {
             return None;
         }
         self.append_if(first, broadcast, None, |batch| {
@@ -245,9 +219,7 @@ impl Relay {
         path: Option<Path>,
         accepts: impl FnOnce(&OpenBatch) -> bool,
     ) -> Option<BroadcastId> {
-        let may_annotate = self.batching.may_annotate;
-        let may_grow = |batch: &OpenBatch| (may_annotate || !batch.has_annotations()) && accepts(batch);
-        let (batch, load) = self.open.append_if(first, self.next_seq, broadcast, may_grow)?;
+        let (batch, load) = self.open.append_if(first, self.next_seq, broadcast, accepts)?;
         for receiver in batch.receivers.iter().filter(|receiver| receiver.charged) {
             if let Some(link) = self.links.get_mut(&receiver.peer) {
                 link.charged += load;
@@ -286,7 +258,7 @@ impl Relay {
 
     /// Sends the batches that are held for more broadcasts, and stops waiting for a disconnected peer in a bounded
     /// number of the batches that it has not acknowledged.
-    pub fn release(&mut self, wire: &mut impl Wire) {
+    pub(crate) fn release(&mut self, wire: &mut impl Wire) {
         self.send_held(wire);
         self.give_up_backlog(wire);
     }

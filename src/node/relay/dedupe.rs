@@ -95,23 +95,16 @@ impl Deduplicator {
 
     /// Records the broadcasts of a frame, and returns those that are duplicates or late.
     ///
-    /// `in_order` is true if the frame's sender does not let it overtake earlier broadcasts. `drops_late` is true if
-    /// the origin is known to keep order, so that the members are not owed a late broadcast.
+    /// `drops_late` is true if the origin is connected, so that the members are not owed a late broadcast.
     #[inline(always)]
-    pub(super) fn record(
-        &mut self,
-        metadata: &Cast,
-        in_order: bool,
-        drops_late: bool,
-        now: Time,
-    ) -> Duplicates {
+    pub(super) fn record(&mut self, metadata: &Cast, drops_late: bool, now: Time) -> Duplicates {
         let origin = &metadata.id.origin;
         let Origin { window, latest, last_dropped, .. } = match self.origins.get_mut(origin) {
             Some(state) => state,
             None => self.new_origin(origin, now),
         };
         latest.enforce_if(drops_late);
-        let mut duplicates = latest.check(metadata, in_order);
+        let mut duplicates = latest.check(metadata);
         if !duplicates.is_empty() {
             *last_dropped = last_unseen(metadata, duplicates, window).max(*last_dropped);
         }

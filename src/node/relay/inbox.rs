@@ -2,7 +2,6 @@
 //! are due for them.
 
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
 
 use super::Places;
 use super::seq_map::SeqMap;
@@ -19,37 +18,18 @@ pub(super) struct Inbox {
     acknowledged: u64,
     /// The undelivered broadcasts, by frame number.
     incomplete: SeqMap<Places>,
-    /// True if the peer understands selective acknowledgements and interim results.
-    selective: bool,
     /// The frames that have progressed since their last selective acknowledgement.
     unreported: BTreeSet<u64>,
 }
 
 impl Inbox {
     pub(super) fn new() -> Self {
-        Self {
-            received: 0,
-            acknowledged: 0,
-            incomplete: SeqMap::new(),
-            selective: false,
-            unreported: BTreeSet::new(),
-        }
+        Self { received: 0, acknowledged: 0, incomplete: SeqMap::new(), unreported: BTreeSet::new() }
     }
 
     /// The number of the last frame received.
     pub(super) fn received(&self) -> u64 {
         self.received
-    }
-
-    /// True if the peer understands selective acknowledgements and interim results.
-    pub(super) fn is_selective(&self) -> bool {
-        self.selective
-    }
-
-    /// Switches selective acknowledgements on, and schedules one for each frame beyond the cumulative acknowledgement.
-    pub(super) fn enable_selective(&mut self) {
-        self.selective = true;
-        self.unreported = (self.delivered() + 1..=self.received).collect();
     }
 
     pub(super) fn len(&self) -> usize {
@@ -63,12 +43,6 @@ impl Inbox {
     /// All frames up to this number are delivered.
     fn delivered(&self) -> u64 {
         self.incomplete.first().map_or(self.received, |first| first - 1)
-    }
-
-    /// The numbers of the frames up to `hop` that may be incomplete. Empty if frame `hop` has not arrived.
-    pub(super) fn undelivered_through(&self, hop: u64) -> RangeInclusive<u64> {
-        let last = if hop <= self.received { hop } else { 0 };
-        self.delivered() + 1..=last
     }
 
     /// Records the next frame, with `count` broadcasts, and returns its number.
@@ -87,11 +61,10 @@ impl Inbox {
         if pending.is_empty() {
             self.incomplete.discard(hop);
         }
-        let cumulative = hop <= self.delivered();
-        if !cumulative && self.selective {
+        if hop > self.delivered() {
             self.unreported.insert(hop);
         }
-        cumulative || self.selective
+        true
     }
 
     /// Returns the number of the last frame if it is the only unacknowledged one. A router then lets that

@@ -13,7 +13,7 @@ impl Relay {
     ///
     /// # Errors
     /// A description of the first violation.
-    pub fn check_invariants(&self) -> Result<(), String> {
+    pub(crate) fn check_invariants(&self) -> Result<(), String> {
         if !self.batching.is_holding() && self.links.iter().any(|link| link.held) {
             return Err("a link holds a batch, but no release is pending".to_owned());
         }

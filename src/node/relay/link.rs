@@ -18,7 +18,7 @@ use super::open::OpenBatch;
 use super::origin::FrameKind;
 use super::relayed::RelayedBatches;
 use super::sent_frames::{FrameOwner, SentFrames};
-use super::{Features, Sent, Wire};
+use super::{Sent, Wire};
 
 /// How long a suspect peer with a full budget may delay its groups. The timer adds up to one tick.
 const MAX_STALL: Time = Time::from_millis(250);
@@ -54,8 +54,6 @@ pub(super) struct Link {
     pub(super) probe_due: bool,
     /// True if all frames of the peer that await an acknowledgement or a response allow a late one.
     pub(super) allows_late_acks: bool,
-    /// `None` until the peer's capabilities are known.
-    pub(super) features: Option<Features>,
     pub(super) sent: SentFrames,
     /// This node's at-most-once batches that are held or wait for send capacity, in send order.
     pub(super) at_most_once_batches: Vec<(FrameKind, OpenBatch)>,
@@ -89,7 +87,6 @@ impl Link {
             window: None,
             probe_due: false,
             allows_late_acks: false,
-            features: None,
             sent: SentFrames::new(),
             at_most_once_batches: Vec::new(),
             unsent: VecDeque::new(),
@@ -121,32 +118,6 @@ impl Link {
     /// True if any frame is queued or held.
     pub(super) fn has_unsent(&self) -> bool {
         !self.unsent.is_empty() || !self.forwards.is_empty() || !self.at_most_once_batches.is_empty()
-    }
-
-    /// True if a frame that this node forwards as router is queued and has annotations: per-broadcast headers or
-    /// exclusions, which not every release can read.
-    pub(super) fn has_annotated_forward(&self) -> bool {
-        self.forwards.iter().any(|frame| frame.cast.annotation_table().is_some())
-    }
-
-    /// Returns whether the peer can decode a frame with this metadata, or `None` if that depends on capabilities
-    /// that the peer has not reported yet.
-    pub(super) fn can_read(&self, metadata: &Cast) -> Option<bool> {
-        if metadata.annotation_table().is_some() {
-            self.features.map(|features| features.annotated_batches)
-        } else {
-            Some(true)
-        }
-    }
-
-    /// True if the peer is known to understand a broadcast to several groups.
-    pub(super) fn reads_lists(&self) -> bool {
-        self.features.is_some_and(|features| features.group_lists)
-    }
-
-    /// True if the peer is known to keep each group's broadcasts in order through faults.
-    pub(super) fn keeps_order(&self) -> bool {
-        self.features.is_some_and(|features| features.keeps_order)
     }
 
     /// True if every frame of the peer has been acknowledged, and answered if it was a route request.
@@ -181,15 +152,12 @@ impl Link {
         self.stalled = false;
     }
 
-    /// Marks the link as stalled if it has been suspect for too long, and returns `true` if that is new. A peer that
-    /// does not understand reports of missed broadcasts never stalls, because it would not learn of the broadcasts that
-    /// skip it.
+    /// Marks the link as stalled if it has been suspect for too long, and returns `true` if that is new.
     pub(super) fn check_stall(&mut self, now: Time) -> bool {
         if self.stalled {
             return false;
         }
-        let is_overdue = self.waited_since.is_some_and(|since| since + MAX_STALL <= now);
-        self.stalled = is_overdue && self.features.is_some_and(|features| features.gap_reports);
+        self.stalled = self.waited_since.is_some_and(|since| since + MAX_STALL <= now);
         self.stalled
     }
 
@@ -214,9 +182,6 @@ impl Link {
         targeted: bool,
         wire: &mut impl Wire,
     ) -> Sent {
-        if self.can_read(metadata) != Some(true) {
-            return Sent::Busy;
-        }
         metadata.hop = self.sent.next_hop();
         wire.try_send(&self.peer, DataMessage::Deliver { cast: &*metadata, targeted }, body)
     }

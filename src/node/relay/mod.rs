@@ -22,7 +22,7 @@
 //!
 //! * A batch is *held* while more broadcasts may join it, until the driver *releases* it, and *sealed* once none can.
 //!   It is *deferred* while it is unsent because its group's earlier broadcasts are in flight on another path. It is
-//!   *annotated* if a broadcast has headers or an excluded member, which not every release can read.
+//!   *annotated* if a broadcast has headers or an excluded member.
 //! * A *segment* is a part of a batch with one group and consecutive sequence numbers. `turns` has one item for each
 //!   segment after the first. A frame's number on its link is its `hop`.
 //! * A broadcast is *settled*, and gets its receipt, when only suspect peers have yet to acknowledge it. It is
@@ -77,7 +77,6 @@ mod at_most_once;
 mod backlog;
 mod batch;
 mod body;
-mod compat;
 mod completion;
 mod decision;
 mod dedupe;
@@ -104,7 +103,7 @@ mod streams;
 mod tests;
 mod types;
 
-use crate::types::{Group, NodeId, Peer};
+use crate::types::{Group, Peer};
 
 use super::effect::Effect;
 use super::message::Cast;
@@ -125,23 +124,21 @@ use streams::Streams;
 
 pub use super::places::Places;
 pub(crate) use acks::Acks;
-pub use body::Body;
+pub(crate) use body::Body;
 pub(crate) use dedupe::DeliveredSet;
 #[cfg(feature = "testing")]
 pub(crate) use flow::DISTANCE_FACTOR;
 pub(crate) use flow::{Blocker, Conditions, Credit, Limit, LinkMeasurements, MIN_WINDOW, PublisherWindow};
 pub(super) use origin::Destination;
 pub(crate) use receiver::Arrival;
-pub(crate) use types::{Approach, Attempt, Confirmed, Drops, Features, Skipped};
-pub use types::{
-    Audience, Begun, FrameId, LocalDelivery, NewCast, Reach, Received, Sent, Settled, Wire, World,
-};
+pub(crate) use types::{Approach, Attempt, Confirmed, Drops, Reach, Settled, Skipped, World};
+pub use types::{Audience, Begun, FrameId, NewCast, Received, Sent, Wire};
 
 /// The data-lane state of one node, in its roles as origin, router and receiver.
 ///
 /// Methods fall into four groups: getters, commands, inputs (`handle_*`) and outputs (`poll_*`).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Relay {
+pub(crate) struct Relay {
     me: Peer,
     rules: Rules,
     budget: Budget,
@@ -166,7 +163,7 @@ pub struct Relay {
 // Getters.
 impl Relay {
     /// Creates a relay with no links and no open broadcasts.
-    pub fn new(me: Peer, settings: &Settings) -> Self {
+    pub(crate) fn new(me: Peer, settings: &Settings) -> Self {
         Self {
             me,
             rules: settings.rules,
@@ -188,18 +185,18 @@ impl Relay {
     }
 
     /// Returns the number of this node's open broadcasts.
-    pub fn open(&self) -> usize {
+    pub(crate) fn open(&self) -> usize {
         self.open.load().count
     }
 
     /// Returns the number of frames that this node has forwarded as router and not yet responded to.
-    pub fn serving(&self) -> usize {
+    pub(crate) fn serving(&self) -> usize {
         self.links.iter().map(|link| link.relayed.len()).sum()
     }
 
     /// Returns the number of protocol violations by peers: gaps in frame numbers, acknowledgements of unsent
     /// frames, sequence numbers outside the window, and route requests that did not come from the origin.
-    pub fn violations(&self) -> u64 {
+    pub(crate) fn violations(&self) -> u64 {
         self.drops.violations
     }
 
@@ -226,14 +223,6 @@ impl Relay {
         self.streams.contains(group)
     }
 
-    /// Returns the peers that cannot read a broadcast to several groups, and `true` if a responsive peer has yet to say
-    /// whether it can. Backs [`Node::peers_without_lists`](crate::node::Node::peers_without_lists).
-    pub(super) fn peers_without_lists(&self) -> (Vec<NodeId>, bool) {
-        let older = self.links.iter().filter(|link| link.features.is_some() && !link.reads_lists());
-        let unknown = self.links.iter().any(|link| link.features.is_none() && !link.suspect);
-        (older.map(|link| link.peer.node.clone()).collect(), unknown)
-    }
-
     /// Returns the number of this node's broadcasts below `seq` that still wait for a peer.
     pub(super) fn open_before(&self, seq: u64) -> usize {
         let batches = self.open.iter().take_while(|(first, _)| *first < seq);
@@ -246,7 +235,7 @@ impl Relay {
     }
 
     /// Returns the total number of entries in all queues, maps and windows. Tests use it to detect leaks.
-    pub fn footprint(&self) -> usize {
+    pub(crate) fn footprint(&self) -> usize {
         self.open()
             + self.streams.len()
             + self.lookups.len()
@@ -282,7 +271,7 @@ impl Relay {
 // Inputs.
 impl Relay {
     /// Creates the link to a newly connected peer. An existing link to that node is first treated as down.
-    pub fn handle_peer_up(&mut self, peer: &Peer, wire: &mut impl Wire) {
+    pub(crate) fn handle_peer_up(&mut self, peer: &Peer, wire: &mut impl Wire) {
         if let Some(earlier) = self.links.by_node(&peer.node).map(|link| link.peer.clone()) {
             self.remove_link(&earlier, wire);
         }
@@ -291,22 +280,11 @@ impl Relay {
         link.window = self.streams.min_window.map(|min| LinkWindow::new(min, wire.now()));
         self.links.insert(link);
         self.dedupe.handle_peer_up(peer);
-        self.batching.check_annotation_support(&self.links);
-    }
-
-    /// Records the protocol features of `peer`, once per session.
-    pub(super) fn handle_features(&mut self, peer: &Peer, features: Features, wire: &mut impl Wire) {
-        let Some(link) = self.link_mut(peer) else { return };
-        link.features = Some(features);
-        if features.selective_acks {
-            self.enable_selective_acks(peer);
-        }
-        self.handle_annotation_support(peer, features.annotated_batches, wire);
     }
 
     /// Marks a link as suspect. Broadcasts that wait for the peer as router are flooded. Receipts and routing
     /// results stop waiting for it, but broadcasts sent to it stay open.
-    pub fn handle_peer_suspect(&mut self, peer: &Peer, wire: &mut impl Wire) {
+    pub(crate) fn handle_peer_suspect(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.links.get_mut(peer) else { return };
         let now = wire.now();
         // A broken connection is suspect at once, but a silent peer has delayed its groups for a while already. The
@@ -331,7 +309,7 @@ impl Relay {
     }
 
     /// Clears the suspect flag of a link that lost no frames, and retries its queue.
-    pub fn handle_peer_resumed(&mut self, peer: &Peer, wire: &mut impl Wire) {
+    pub(crate) fn handle_peer_resumed(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.link_mut(peer) else { return };
         link.mark_resumed();
         self.handle_room(peer, wire);
@@ -343,7 +321,6 @@ impl Relay {
         let Some(link) = self.links.remove(peer) else { return };
         self.outputs.cancel_ack(peer);
         self.dedupe.handle_peer_down(peer, || wire.now());
-        self.batching.check_annotation_support(&self.links);
         self.drop_at_most_once(&link);
         self.forget_origin(&link);
         self.fail_relay_target(peer);
@@ -355,7 +332,7 @@ impl Relay {
 
     /// Sends the frames for `peer` that wait for send capacity or are held for batching, in order, until the transport
     /// reports that it is full. Own and relayed frames take turns.
-    pub fn handle_room(&mut self, peer: &Peer, wire: &mut impl Wire) {
+    pub(crate) fn handle_room(&mut self, peer: &Peer, wire: &mut impl Wire) {
         let Some(link) = self.link_mut(peer) else { return };
         let was_full = link.is_full();
         link.held = false;
@@ -397,7 +374,7 @@ impl Relay {
 
     /// Runs the timers: expires the cached holder lists of idle groups and the deduplication windows of disconnected
     /// origins, retries queued frames, and frees the memory of past bursts.
-    pub fn handle_timeout(&mut self, wire: &mut impl Wire, now: Time) {
+    pub(crate) fn handle_timeout(&mut self, wire: &mut impl Wire, now: Time) {
         self.batching.handle_tick();
         self.hot.handle_tick(self.next_seq, &self.links, &self.streams);
         self.expire_lookups();

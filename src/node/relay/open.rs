@@ -180,12 +180,6 @@ impl OpenBatch {
         self.unsealed = Some(Unsealed { payloads, annotations });
     }
 
-    /// True if the batch is unsealed and one of its broadcasts has headers or an excluded member. Such a batch needs an
-    /// encoding that not every release can read.
-    pub(super) fn has_annotations(&self) -> bool {
-        self.unsealed.as_ref().is_some_and(|unsealed| !unsealed.annotations.is_empty())
-    }
-
     /// True if the batch has its receipts and waits for no router, but only for acknowledgements. Once true, this
     /// stays true until the batch closes.
     pub(super) fn is_backlog(&self) -> bool {
@@ -462,15 +456,6 @@ impl OpenBatch {
         self.reach = Reach::Flooded;
         // The origin counts too.
         self.nodes = 1 + others;
-    }
-
-    /// Discards the receipt of broadcast `seq`. Returns `false` if that is not in this batch.
-    pub(super) fn discard_receipt(&mut self, seq: u64) -> bool {
-        let Some(place) = self.cast.items().position(|(number, _)| number == seq) else { return false };
-        if let Some(ticket) = self.tickets.get_mut(place) {
-            *ticket = None;
-        }
-        true
     }
 
     /// Returns the broadcasts that still wait for the router or a receiver, with and without the suspect receivers.

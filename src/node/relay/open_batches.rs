@@ -120,18 +120,6 @@ impl OpenBatches {
         self.batches.discard(seq);
     }
 
-    /// Discards the receipt (the completion notice for the caller) of broadcast `seq`, which may be anywhere in its
-    /// batch.
-    pub(super) fn discard_receipt(&mut self, seq: u64) {
-        // Batches are keyed by their first number and their numbers can interleave, so search backwards from
-        // `seq`. The match is usually among the first few.
-        for (_, batch) in self.batches.iter_mut().rev().skip_while(|(first, _)| *first > seq) {
-            if batch.discard_receipt(seq) {
-                return;
-            }
-        }
-    }
-
     /// Frees the memory of past bursts.
     pub(super) fn shrink(&mut self) {
         self.batches.shrink();

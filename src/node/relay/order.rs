@@ -24,7 +24,7 @@ use crate::node::rules::Mutation;
 use crate::types::{Group, MemberId, Peer};
 
 /// Returns the value for a frame's `except` field that marks a broadcast to one node, which is not ordered with the
-/// rest of its group. It names no member of the receiver, so older releases ignore it.
+/// rest of its group. It names no member of the receiver, so it excludes none.
 pub(super) fn unordered_mark(origin: &Peer) -> MemberId {
     MemberId::new(origin.clone(), u64::MAX)
 }
@@ -101,8 +101,8 @@ impl Detours {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Latest {
     groups: GroupTable<u64>,
-    /// True if the origin is known to keep order. Otherwise the members may be owed a late broadcast, so it is
-    /// delivered.
+    /// True once a frame has arrived while the origin was connected. Until then the members may be owed a late
+    /// broadcast, so it is delivered.
     enforced: bool,
 }
 
@@ -111,14 +111,13 @@ impl Latest {
         Self { groups: GroupTable::new(seed), enforced: false }
     }
 
-    /// Reports late broadcasts from now on if the origin is known to keep order.
-    pub(super) fn enforce_if(&mut self, origin_keeps_order: bool) {
-        self.enforced |= origin_keeps_order;
+    /// Reports late broadcasts from now on if the origin is connected.
+    pub(super) fn enforce_if(&mut self, is_origin_connected: bool) {
+        self.enforced |= is_origin_connected;
     }
 
-    /// Returns the broadcasts of a frame that are late. Records the rest as their groups' latest if `in_order` is true,
-    /// that is, if the sender lets no frame overtake earlier broadcasts.
-    pub(super) fn check(&mut self, metadata: &Cast, in_order: bool) -> Places {
+    /// Returns the broadcasts of a frame that are late. Records the rest as their groups' latest.
+    pub(super) fn check(&mut self, metadata: &Cast) -> Places {
         let mut late = Places::NONE;
         let is_mark = |except: &MemberId| except.number == u64::MAX && except.peer == metadata.id.origin;
         if (self.groups.0.is_empty() && metadata.last_seq() <= metadata.floor)
@@ -138,11 +137,9 @@ impl Latest {
                 Some(latest) => {
                     let behind = usize::try_from(latest.saturating_sub(first)).unwrap_or(usize::MAX);
                     late = late | Places::range(range.start..range.start + behind.min(range.len()));
-                    if in_order {
-                        *latest = last.max(*latest);
-                    }
+                    *latest = last.max(*latest);
                 }
-                None if in_order && last > metadata.floor => {
+                None if last > metadata.floor => {
                     self.groups.0.insert(group.clone(), last);
                 }
                 None => {}

@@ -157,11 +157,6 @@ impl Relay {
         Attempt { begun, blocker }
     }
 
-    /// Discards the receipt of broadcast `seq`. The broadcast itself still completes.
-    pub fn abandon(&mut self, seq: u64) {
-        self.open.discard_receipt(seq);
-    }
-
     /// Accepts a broadcast and assigns its id, or returns the limit that refuses it.
     fn admit(
         &mut self,
@@ -275,11 +270,7 @@ impl Relay {
             return Plan { path, ..self.plan_targets(std::slice::from_ref(peer)) };
         }
         if is_list(&broadcast.group) {
-            let mut plan = self.plan_flood();
-            let older = self.links.iter().filter(|link| !link.reads_lists());
-            plan.unreachable.extend(older.map(|link| link.peer.clone()));
-            plan.frames.retain(|(peer, _)| !plan.unreachable.contains(peer));
-            return plan;
+            return self.plan_flood();
         }
         let routed = world.with_published(|published| {
             let trusts_unready = self.rules.breaks(Mutation::UnreadySenderTrusted);
@@ -394,13 +385,6 @@ impl Relay {
         if let Some((router, Sent::Busy)) = routed {
             return Err(Blocker::Queue(router.clone()));
         }
-        if open.cast.has_list() {
-            // These peers are connected but cannot read a broadcast to several groups. The driver records missed
-            // broadcasts by itself only for disconnected peers, so it must be told of these.
-            for peer in &plan.unreachable {
-                wire.broadcast_abandoned(peer, &open.cast);
-            }
-        }
         self.insert_open(open);
         for (peer, kind) in plan.frames.iter().skip(usize::from(routed.is_some())) {
             self.transmit(id.seq, peer, *kind, wire);
@@ -420,8 +404,7 @@ impl Relay {
         // this additional receiver.
         open.seal();
         let kind = FrameKind::Deliver { targeted: false };
-        // A peer that cannot read the batch must have connected after the batch began, so it need not get it.
-        let Some(link) = self.links.get(peer).filter(|link| link.can_read(&open.cast) == Some(true)) else {
+        let Some(link) = self.links.get(peer) else {
             if open.receivers.get(peer).is_none() {
                 open.add_unreachable(peer.clone());
             }

@@ -1,8 +1,8 @@
 //! The receiver's role: checks frame numbers, detects duplicates, and acknowledges delivered broadcasts.
 //!
 //! The broadcasts of a link may be delivered in any order. The cumulative acknowledgement stops at the first frame with
-//! an undelivered broadcast. A peer with the `selective-acks` capability also gets selective acknowledgements for the
-//! frames from there on, so its broadcasts to one group do not wait for another group's backlog.
+//! an undelivered broadcast. The frames from there on get selective acknowledgements, so a peer's broadcasts to one
+//! group do not wait for another group's backlog.
 //!
 //! Invariant: a broadcast is acknowledged only after the driver has reported it as complete.
 
@@ -14,7 +14,6 @@ use crate::node::rules::Mutation;
 use crate::types::Peer;
 
 use super::decision::Decision;
-use super::link::Link;
 use super::origin::RouteRequest;
 use super::{DeliveredSet, FrameId, Places, Received, Relay, Wire, World};
 
@@ -80,35 +79,19 @@ impl Relay {
         link.allows_late_acks = *is_unhurried && (link.allows_late_acks || link.has_answered_all());
         frame.session = link.session;
         frame.hop = link.inbox.push(metadata.lengths.len().max(1));
-        let keeps_order = link.keeps_order();
         if let Some(request) = *request {
             if *is_unhurried {
                 wire.allow_late_acks(&metadata.id);
             }
             self.route(&frame.peer, metadata, request, decision, body, wire);
         }
-        *duplicates = self.find_duplicates(&frame.peer, keeps_order, metadata, now);
+        *duplicates = self.find_duplicates(&frame.peer, metadata, now);
         true
-    }
-
-    /// Like [`Node::receive_frame`](crate::node::Node::receive_frame), but looks the holders up itself.
-    pub(in crate::node) fn receive_frame(
-        &mut self,
-        from: &Peer,
-        message: DataMessage,
-        body: Bytes,
-        world: &impl World,
-        wire: &mut impl Wire,
-        now: Time,
-    ) -> Option<Received> {
-        let mut arrival = Arrival::new(from, message, body);
-        arrival.look_up(&self.me, world);
-        if self.receive(&mut arrival, wire, now) { Some(arrival.frame) } else { None }
     }
 
     /// Acknowledges and drops an undecodable frame. It still consumes a frame number, so that later frames
     /// are accepted.
-    pub fn skip(&mut self, from: &Peer) {
+    pub(crate) fn skip(&mut self, from: &Peer) {
         let Some(link) = self.link_mut(from) else { return };
         let hop = link.inbox.push(1);
         if link.inbox.complete(hop, Places::ALL) {
@@ -140,16 +123,6 @@ impl Relay {
         }
     }
 
-    /// Starts sending selective acknowledgements to `peer`, including those for frames that came earlier.
-    pub(in crate::node) fn enable_selective_acks(&mut self, peer: &Peer) {
-        let Some(link) = self.link_mut(peer) else { return };
-        link.inbox.enable_selective();
-        link.relayed.schedule_all_interim();
-        if link.inbox.has_unreported() || link.relayed.len() > 0 {
-            self.wake(peer);
-        }
-    }
-
     /// Returns the recent broadcasts of `origin` that this node has passed on to its members, so that the driver does
     /// not report them as missed. Backs [`Node::delivered_from`](crate::node::Node::delivered_from).
     pub(in crate::node) fn delivered_from(&self, origin: &Peer) -> Option<DeliveredSet> {
@@ -157,9 +130,7 @@ impl Relay {
     }
 
     /// Records the broadcasts of a frame in their origin's state, and returns those that are duplicates or late.
-    /// `keeps_order` is true if the frame's sender, `from`, is known to keep each group's broadcasts in order through
-    /// faults.
-    fn find_duplicates(&mut self, from: &Peer, keeps_order: bool, metadata: &Cast, now: Time) -> Places {
+    fn find_duplicates(&mut self, from: &Peer, metadata: &Cast, now: Time) -> Places {
         // The origin has already delivered to its own members.
         if metadata.id.origin == self.me {
             return Places::range(0..metadata.lengths.len().max(1));
@@ -169,14 +140,12 @@ impl Relay {
             return Places::NONE;
         }
         let origin = &metadata.id.origin;
-        let is_direct = from == origin;
-        let in_order = keeps_order || is_direct;
-        let mut drops_late =
-            if is_direct { keeps_order } else { self.link(origin).is_some_and(Link::keeps_order) };
+        // An origin that this node has not met does not report the broadcasts that it misses.
+        let mut drops_late = from == origin || self.link(origin).is_some();
         if self.rules.breaks(Mutation::LateBroadcastDelivered) {
             drops_late = false;
         }
-        let duplicates = self.dedupe.record(metadata, in_order, drops_late, now);
+        let duplicates = self.dedupe.record(metadata, drops_late, now);
         self.drops.violations += duplicates.out_of_range;
         duplicates.places
     }

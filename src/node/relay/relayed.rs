@@ -364,11 +364,6 @@ impl RelayedBatches {
         self.interim_due.insert(seq);
     }
 
-    /// Schedules an interim result for every batch. Called once the origin is known to understand them.
-    pub(super) fn schedule_all_interim(&mut self) {
-        self.interim_due = self.batches.iter().map(|(seq, _)| seq).collect();
-    }
-
     /// Queues the interim result of a batch that is no longer in the table, to precede its response.
     pub(super) fn push_last_interim(&mut self, seq: u64, batch: &RelayedBatch) {
         self.last_interims.extend(batch.interim(seq));

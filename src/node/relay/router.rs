@@ -1,16 +1,15 @@
 //! The router's role: forwards a broadcast to the holders of its group and reports the result to the origin.
 //!
-//! A target that is suspect, disconnected or unable to read the batch is left to the origin, and so are the later
-//! batches that could overtake the origin's copy; see the `order` module. A frame that waits for send capacity or for
-//! the target's capabilities is queued instead, which also keeps the order for an origin of an older release. The
-//! origin's budgets bound that queue, and the router enforces the same limit itself.
+//! A target that is suspect or disconnected is left to the origin, and so are the later batches that could overtake the
+//! origin's copy; see the `order` module. A frame that waits for send capacity is queued instead. The origin's budgets
+//! bound that queue, and the router enforces the same limit itself.
 //!
 //! To save a frame, the router delays the acknowledgement of a single small broadcast until its response, the origin's
 //! next frame or the next timer tick.
 //!
-//! An origin with the `selective-acks` capability also gets interim results: when some groups of a batch are complete
-//! before the others, and when a holder is slow. For a hot group, whose origin sends directly to a cached list of the
-//! holders, the router only verifies that list; see the `hot` module.
+//! The origin also gets interim results: when some groups of a batch are complete before the others, and when a holder
+//! is slow. For a hot group, whose origin sends directly to a cached list of the holders, the router only verifies that
+//! list; see the `hot` module.
 //!
 //! # Invariants
 //!
@@ -116,10 +115,7 @@ impl Relay {
         if self.rules.breaks(Mutation::FullQueueSkipsHolder) {
             return None;
         }
-        // An origin of an older release does not defer a group's next broadcasts after a resend, so its detours would
-        // never end. Only the router's queue keeps its broadcasts in order.
         self.link(&metadata.id.origin)
-            .filter(|link| link.features.is_none_or(|features| features.keeps_order))
     }
 
     /// Sends or queues each target's part of a batch.
@@ -156,10 +152,7 @@ impl Relay {
                     .link(&metadata.id.origin)
                     .is_some_and(|link| link.relayed.detours().covers(metadata, places, &peer));
             let (metadata, body) = part.map_or((&mut *metadata, body), |(metadata, body)| (metadata, &*body));
-            let link = self
-                .links
-                .get_mut(&peer)
-                .filter(|link| !link.suspect && link.can_read(metadata) != Some(false));
+            let link = self.links.get_mut(&peer).filter(|link| !link.suspect);
             if metadata.at_most_once {
                 let window = self.budget.at_most_once_bytes();
                 if let Some(link) = link
@@ -268,9 +261,9 @@ impl Relay {
         was_last
     }
 
-    /// Schedules an interim result for batch `seq`, if its origin understands them.
+    /// Schedules an interim result for batch `seq`.
     fn report_interim(&mut self, origin: &Peer, seq: u64) {
-        if let Some(link) = self.link_mut(origin).filter(|link| link.inbox.is_selective()) {
+        if let Some(link) = self.link_mut(origin) {
             link.relayed.schedule_interim(seq);
             self.wake(origin);
         }
@@ -280,7 +273,7 @@ impl Relay {
     /// first completes the groups that it does not hold.
     fn respond(&mut self, origin: &Peer, seq: u64, relayed: &mut RelayedBatch) {
         let partly_failed = relayed.has_failed_target() && relayed.is_partly_delivered();
-        if partly_failed && let Some(link) = self.link_mut(origin).filter(|link| link.inbox.is_selective()) {
+        if partly_failed && let Some(link) = self.link_mut(origin) {
             link.relayed.push_last_interim(seq, relayed);
         }
         let outcome = relayed.take_outcome(&self.me);

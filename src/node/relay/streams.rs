@@ -18,6 +18,7 @@
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
 
+use super::batch::is_small;
 use super::flow::{DeliveryRate, Load, SendWindow};
 use super::links::Links;
 use super::origin::Plan;
@@ -400,7 +401,7 @@ impl Relay {
         }
         let mut open = self.new_batch(broadcast, plan, wire);
         open.deferred = true;
-        if self.batching.accepts(broadcast) {
+        if is_small(broadcast) {
             open.start_batch();
         }
         let id = open.cast.id.clone();

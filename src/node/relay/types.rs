@@ -15,7 +15,7 @@ use super::flow::Blocker;
 use super::{Body, Places};
 
 /// The relay's read-only access to the rest of the node.
-pub trait World {
+pub(crate) trait World {
     /// Returns the current published state.
     fn published(&self) -> Arc<Published>;
     /// Calls `look` with the current published state. Implementations can override this to avoid cloning the
@@ -86,37 +86,6 @@ pub trait Wire {
     }
 }
 
-/// The parts of the protocol that a peer supports beyond those of release 0.1.0.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Features {
-    /// The peer understands selective acknowledgements, a router's interim results, and queries for a group's holders.
-    pub(crate) selective_acks: bool,
-    /// The peer understands [annotated batches](crate::node::annotations), in which each broadcast can have its own
-    /// headers and excluded member.
-    pub(crate) annotated_batches: bool,
-    /// The peer tells its members of the broadcasts that this node reports as missed.
-    pub(crate) gap_reports: bool,
-    /// The peer's frames never overtake an earlier broadcast that their receiver should get; see the `order` module.
-    pub(crate) keeps_order: bool,
-    /// The peer understands a [broadcast to several groups](crate::node::group_list).
-    pub(crate) group_lists: bool,
-    /// The peer understands a heartbeat that carries a one-bucket summary in place of an unchanged anti-entropy digest.
-    pub(crate) repeated_digests: bool,
-}
-
-impl Features {
-    /// The features of this release.
-    #[cfg(any(test, feature = "testing"))]
-    pub(crate) const ALL: Self = Self {
-        selective_acks: true,
-        annotated_batches: true,
-        gap_reports: true,
-        keeps_order: true,
-        group_lists: true,
-        repeated_digests: true,
-    };
-}
-
 /// The recipients of a broadcast.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Audience {
@@ -145,7 +114,7 @@ pub struct NewCast {
     pub ticket: Option<Ticket>,
 }
 
-/// The immediate result of [`Relay::broadcast`](super::Relay::broadcast).
+/// The immediate result of an attempt to start a broadcast.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Begun {
     /// A destination's budget of unacknowledged broadcasts, or the queue to the router, is full. The request is
@@ -153,7 +122,7 @@ pub enum Begun {
     Busy(Box<NewCast>),
     /// The peer in [`Audience::Node`] is not connected. The request is returned unsent.
     NoLink(Box<NewCast>),
-    /// The broadcast was accepted. Its receipt, if any, comes from [`Relay::poll_settled`](super::Relay::poll_settled).
+    /// The broadcast was accepted. Its receipt, if any, follows as an [`Effect::Settled`](crate::node::Effect).
     Sent {
         /// The id assigned to the broadcast.
         id: BroadcastId,
@@ -183,20 +152,6 @@ pub struct Settled {
     /// If targeted, the number of nodes that hold the group (1 for [`Audience::Node`]). If flooded, the
     /// number of nodes known to have received the broadcast, including the origin.
     pub nodes: usize,
-}
-
-/// A received broadcast or batch, to be delivered to the local members.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LocalDelivery {
-    /// The metadata of the broadcast or batch.
-    pub cast: Cast,
-    /// The payload, or the concatenated payloads of a batch.
-    pub body: Bytes,
-    /// True if the sender chose this node from its routing table, and should be notified if the group is not
-    /// held here.
-    pub targeted: bool,
-    /// The frame number to pass to [`Relay::delivered`](super::Relay::delivered).
-    pub hop: u64,
 }
 
 /// How a driver attempts a broadcast.
@@ -262,7 +217,8 @@ pub struct Received {
     pub cast: Cast,
     /// The payload, or the concatenated payloads of a batch.
     pub body: Bytes,
-    /// True if the sender chose this node from its routing table, as in [`LocalDelivery::targeted`].
+    /// True if the sender chose this node from its routing table, and should be notified if the group is not
+    /// held here.
     pub targeted: bool,
     /// The indices of the broadcasts that this node has received before, or that arrived after a later one to their
     /// group. Do not deliver them, and complete each only after the broadcasts that its group has received so far.

@@ -49,7 +49,6 @@ fn a_repeated_digest() {
     digest.add(&"g".into());
     digest.add(&"h".into());
     let mut repeats = Repeats::default();
-    repeats.enable();
     let whole = repeats.encode(&digest);
     let abbreviated = repeats.encode(&digest);
     assert_eq!(Digest::from_heartbeat(&whole, None), digest);

@@ -58,17 +58,12 @@ struct Net {
     next_name: u64,
     /// The acknowledgement messages that a has received.
     acks: usize,
+    /// True if only the cumulative part of a selective acknowledgement is delivered.
+    is_cumulative: bool,
 }
 
 impl Net {
     fn new(config: Config) -> Self {
-        let mut net = Self::released(config);
-        net.upgrade();
-        net
-    }
-
-    /// Nodes that do not know each other's capabilities.
-    fn released(config: Config) -> Self {
         let mut net = Self {
             nodes: (0..3).map(|at| Node::new(peer(at), Settings::from(&config), NOW)).collect(),
             out: Default::default(),
@@ -79,6 +74,7 @@ impl Net {
             receipts: Vec::new(),
             next_name: 0,
             acks: 0,
+            is_cumulative: false,
         };
         for (at, node) in net.nodes.iter().enumerate() {
             (0..3).filter(|to| *to != at).for_each(|to| node.handle_peer_up(peer(to), &mut net.out[at], NOW));
@@ -87,11 +83,6 @@ impl Net {
         net.run();
         assert!(net.nodes.iter().all(|node| node.published().status == Status::Ready));
         net
-    }
-
-    fn upgrade(&mut self) {
-        self.nodes.iter().for_each(|node| (0..3).for_each(|to| node.enable_selective_acks(&peer(to))));
-        self.run();
     }
 
     /// Creates a group with this router and one member on each of `holders`.
@@ -209,6 +200,9 @@ impl Net {
                 );
                 match outbound {
                     Outbound::Message(message) => node.handle_message(&sender, message, out, NOW),
+                    Outbound::Selective(acks) if self.is_cumulative => {
+                        node.handle_message(&sender, Message::Progress(acks.progress), out, NOW);
+                    }
                     Outbound::Selective(acks) => node.handle_selective(&sender, acks, out),
                 }
             }
@@ -245,7 +239,7 @@ fn small_budget() -> Config {
     Config::default().max_unacknowledged(BUDGET)
 }
 
-// Catches: cumulative acknowledgements between upgraded nodes, from a holder or from a router with members
+// Catches: cumulative acknowledgements, from a holder or from a router with members
 #[test]
 fn a_receipt_does_not_wait_for_the_backlog_of_another_group() {
     for (router, slow_holder, quiet_holder) in [(B, C, C), (B, B, C), (B, B, B), (A, C, C)] {
@@ -278,16 +272,18 @@ fn the_response_to_a_lone_request_acknowledges_it() {
     net.catch_up();
 }
 
-// Catches: selective acknowledgements to a released peer, or none for the frames before its capability is known
+// A 0.1.5 peer sends only cumulative acknowledgements until it has this node's capabilities.
 #[test]
-fn acknowledgements_are_cumulative_until_the_capability_is_known() {
-    let mut net = Net::released(Config::default());
-    let (slow, quiet) = (net.slow_group(B, C), net.group(B, &[C]));
-    let (first, second) = (net.send(&slow, 10).unwrap(), net.send(&quiet, 10).unwrap());
-    assert_eq!(net.receipts, []);
-    net.upgrade();
-    assert!(net.receipt(first).is_none() && net.receipt(second).is_some());
-    net.catch_up();
+fn cumulative_acknowledgements_alone_complete_every_broadcast() {
+    for router in [A, B] {
+        let mut net = Net::new(Config::default());
+        net.is_cumulative = true;
+        let (slow, quiet) = (net.slow_group(router, C), net.group(router, &[C]));
+        let (first, second) = (net.send(&slow, 10).unwrap(), net.send(&quiet, 10).unwrap());
+        assert_eq!(net.receipts, []);
+        net.catch_up();
+        assert!(net.skipped(first).is_empty() && net.skipped(second).is_empty());
+    }
 }
 
 // Catches: receipts that wait for the whole batch, or a partial acknowledgement that completes too much
@@ -465,7 +461,7 @@ fn a_frame_completes_only_in_its_own_session() {
         net.nodes[at].handle_peer_down(&peer(other), &mut net.out[at], NOW);
         net.nodes[at].handle_peer_up(peer(other), &mut net.out[at], NOW);
     }
-    net.upgrade();
+    net.run();
     let seq = net.send(&group, 1).unwrap();
     let (_, earlier, _) = net.backlog.remove(0);
     net.nodes[C].complete(&earlier, Places::ALL);

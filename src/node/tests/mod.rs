@@ -7,11 +7,11 @@ mod isolation;
 use std::collections::{BTreeMap, VecDeque};
 
 use super::message::Cast;
-use super::message::{DataMessage, Message};
+use super::message::DataMessage;
 use super::relay::{Begun, NewCast, Wire};
 use super::*;
 use crate::config::Config;
-use crate::types::{Group, Incarnation, NodeId};
+use crate::types::{Group, Incarnation, Lane, NodeId};
 
 /// Data-lane frames in flight, as `(from, to, header, body)`. While `busy` is set, every send is refused.
 #[derive(Default)]
@@ -39,7 +39,7 @@ struct Cluster {
     deliveries: Vec<(Peer, Group, bytes::Bytes)>,
     receipts: Vec<relay::Settled>,
     nodes: BTreeMap<Peer, Node<u8>>,
-    net: VecDeque<(Peer, Peer, Message)>,
+    net: VecDeque<(Peer, Peer, Outbound)>,
     joined: Vec<(Ticket, Result<(), JoinRefused>)>,
     now: Time,
     ticket: u64,
@@ -115,12 +115,14 @@ impl Cluster {
                 while node.work(self.now) {
                     moved = true;
                 }
-                while let Some(effect) = node.poll_effect() {
+                for effect in node.take_actions().into_iter().map(Effect::from) {
                     moved = true;
                     match effect {
                         Effect::Transmit(to) => {
-                            while let Some(out) = node.poll_transmit(&to, self.now) {
-                                self.net.push_back((me.clone(), to.clone(), out.message));
+                            for lane in Lane::ALL {
+                                while let Some(message) = node.poll_outbound(&to, lane, self.now) {
+                                    self.net.push_back((me.clone(), to.clone(), message));
+                                }
                             }
                         }
                         Effect::Joined { ticket, result } => self.joined.push((ticket, result)),
@@ -134,7 +136,11 @@ impl Cluster {
             if let Some((from, to, message)) = self.net.pop_front() {
                 moved = true;
                 if let Some(node) = self.nodes.get(&to) {
-                    node.handle_message(&from, message, &mut TestWire(&to, &self.data), self.now);
+                    let mut out = TestWire(&to, &self.data);
+                    match message {
+                        Outbound::Message(message) => node.handle_message(&from, message, &mut out, self.now),
+                        Outbound::Selective(acks) => node.handle_selective(&from, acks, &mut out),
+                    }
                 }
             }
             let frame = self.data.borrow_mut().frames.pop_front();
@@ -142,9 +148,9 @@ impl Cluster {
                 moved = true;
                 if let Some(node) = self.nodes.get(&to) {
                     let mut out = TestWire(&to, &self.data);
-                    if let Some(delivery) = node.handle_data_frame(&from, message, body, &mut out, self.now) {
+                    if let Some(delivery) = node.receive_frame(&from, message, body, &mut out, self.now) {
                         let members = node.local_members(delivery.cast.group.as_bytes());
-                        for _ in members.iter() {
+                        for _ in members.iter().filter(|_| delivery.duplicates.is_empty()) {
                             self.deliveries.push((
                                 to.clone(),
                                 delivery.cast.group.clone(),
@@ -154,7 +160,7 @@ impl Cluster {
                         if members.is_empty() && delivery.targeted {
                             node.tell_not_held(&from, &delivery.cast.group, self.now);
                         }
-                        node.delivered(&from, delivery.hop);
+                        node.complete(&delivery.frame, relay::Places::ALL);
                     }
                 }
             }
@@ -192,7 +198,7 @@ impl Cluster {
             audience: relay::Audience::Group,
             ticket: Some(Ticket(self.ticket)),
         };
-        let begun = self.nodes[at].broadcast(cast, &mut TestWire(at, &self.data));
+        let begun = self.nodes[at].try_broadcast(&cast, &mut TestWire(at, &self.data)).begun;
         let Begun::Sent { deliver_here: true, .. } = begun else { panic!("{begun:?}") };
         for _ in self.nodes[at].local_members(group.as_bytes()).iter() {
             self.deliveries.push((
@@ -370,7 +376,7 @@ fn a_join_whose_router_never_answers_fails_and_registers_nothing() {
     assert_eq!(cluster.join(&a, &group), JoinStart::Waiting);
     let node = &cluster.nodes[&a];
     node.handle_timeout(&mut TestWire(&a, &cluster.data), cluster.now + node.settings().join_timeout);
-    let refused = std::iter::from_fn(|| node.poll_effect()).find_map(|effect| match effect {
+    let refused = node.take_actions().into_iter().find_map(|action| match Effect::from(action) {
         Effect::Joined { result, .. } => Some(result),
         _ => None,
     });

@@ -57,7 +57,6 @@ pub(crate) enum Message {
         changes: Vec<(u64, Option<Record>)>,
         synced: Option<u64>,
     },
-    // The variants from here on need the capability `RoomQueries`.
     /// The sender's peers under a placement that differs from the receiver's. Has no group.
     Peers(Placement, Vec<Peer>),
     /// A question of the sender's query with this number.
@@ -257,7 +256,7 @@ fn changes_len(changes: &[(u64, Option<Record>)]) -> usize {
 mod tests {
     use super::*;
 
-    // Catches: a change of the encoding of the messages that release 0.1.1 lacks.
+    // Catches: a change of the encoding of the messages for queries and group events.
     #[test]
     fn golden_bytes_of_room_queries() {
         let (owner, second) = (crate::tests::golden::peer("a"), Duration::new(1, 2));

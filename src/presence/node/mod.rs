@@ -285,13 +285,7 @@ impl Node {
         self.links.add(peer);
         self.link_changed(id);
         self.greet(id);
-    }
-
-    /// Starts sending to a peer that supports presence, with or without the capability `RoomQueries`.
-    pub(crate) fn handle_peer_supported(&mut self, id: LinkId, room_queries: bool) {
-        self.links.handle_capability(id, room_queries);
         self.tenures.move_to_keepers(&mut self.links);
-        self.queries.advance_all(&mut self.links);
         self.pass_on();
     }
 
@@ -309,25 +303,15 @@ impl Node {
         }
     }
 
+    /// Removes the state of a peer. The rounds and queries that waited for it name it as missing.
     pub(crate) fn handle_peer_down(&mut self, id: LinkId) {
-        self.remove_link(id, true);
-    }
-
-    /// Removes a peer that does not support presence. It has no entries, so no snapshot names it as missing.
-    pub(crate) fn handle_peer_unsupported(&mut self, id: LinkId) {
-        self.remove_link(id, false);
-    }
-
-    /// Removes the state of a peer. With `report`, the rounds and queries that waited for it name it as missing.
-    fn remove_link(&mut self, id: LinkId, report: bool) {
         let Some(peer) = self.links.remove(id) else { return };
-        let missing = if report { Some(&peer.node) } else { None };
         self.directory.handle_link_down(&mut self.links, id);
         for replica in self.replicas.values_mut() {
-            replica.handle_link_down(&mut self.links, id, missing);
+            replica.handle_link_down(&mut self.links, id, &peer.node);
         }
         self.link_changed(id);
-        self.queries.handle_link_down(&mut self.links, id, missing);
+        self.queries.handle_link_down(&mut self.links, id, &peer.node);
         if self.links.rank(id) != Rank::Closed {
             self.handle_rank(id, Rank::Closed);
         }
@@ -460,7 +444,6 @@ impl Node {
     /// Returns the batch to send to a peer. It is the same batch until [`Node::handle_ack`].
     pub(crate) fn poll_batch(&mut self, to: LinkId) -> Option<Arc<Batch>> {
         let link = self.links.all.get(&to)?;
-        let room_queries = link.room_queries?;
         if let Some(batch) = &link.in_flight {
             return Some(batch.clone());
         }
@@ -472,9 +455,6 @@ impl Node {
         }
         while budget > 0 {
             let Some((topic, group)) = self.links.pop(to) else { break };
-            if topic > Topic::Changes && !room_queries {
-                continue;
-            }
             if let Some(message) = self.poll_message(to, topic, &group, budget) {
                 budget = budget.saturating_sub(group.as_bytes().len() + message.max_len());
                 messages.push((group, message));

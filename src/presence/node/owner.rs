@@ -246,7 +246,6 @@ impl Owner {
     ) -> Option<Message> {
         let OwnedGroup { entries, feeds, .. } = self.groups.get_mut(group)?;
         let feed = feeds.get_mut(to)?;
-        let knows_leaves = links.all.get(&to).is_some_and(|link| link.room_queries == Some(true));
         let mut changes = Vec::new();
         let mut left = Vec::new();
         let mut bytes = 0;
@@ -265,8 +264,8 @@ impl Owner {
             let record = entries.get(&number);
             bytes += change_len(record);
             match removal {
-                Removal::Immediate if knows_leaves => left.push(number),
-                Removal::Immediate | Removal::Delayed => changes.push((number, record.cloned())),
+                Removal::Immediate => left.push(number),
+                Removal::Delayed => changes.push((number, record.cloned())),
             }
         }
         let more = !feed.dirty.is_empty() || entries.range(feed.cursor..).next().is_some();

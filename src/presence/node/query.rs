@@ -129,10 +129,10 @@ impl Queries {
         }
     }
 
-    /// Stops waiting for a peer that went down. The queries that waited for it add `report` to their missing nodes.
-    pub(super) fn handle_link_down(&mut self, links: &mut Links, gone: LinkId, report: Option<&NodeId>) {
+    /// Stops waiting for a peer that went down. The queries that waited for it add `name` to their missing nodes.
+    pub(super) fn handle_link_down(&mut self, links: &mut Links, gone: LinkId, name: &NodeId) {
         for query in self.open.values_mut().filter(|query| query.pending.get(gone).is_some()) {
-            query.outcome.missing.extend(report.cloned());
+            query.outcome.missing.insert(name.clone());
             query.pending.remove(gone);
         }
         self.advance_all(links);

@@ -1,4 +1,4 @@
-//! The part of [`Node`] that needs the capability `RoomQueries`: it connects queries, tenures and the reporter.
+//! The part of [`Node`] that connects queries, tenures and the reporter.
 
 use std::time::Duration;
 
@@ -7,19 +7,10 @@ use super::message::{Notice, Question, Rank, Reply};
 use super::query::{Outcome, Purpose};
 use super::{Effect, Mutation, Node};
 use crate::presence::types::GroupEvent;
-use crate::types::sort::sort;
-use crate::types::{Group, NodeId, VecSet};
+use crate::types::{Group, VecSet};
 
 // Queries.
 impl Node {
-    /// Returns the peers that take part in presence and lack the capability `RoomQueries`, sorted.
-    pub(crate) fn outdated(&self) -> Vec<NodeId> {
-        let outdated = self.links.all.values().filter(|link| link.room_queries == Some(false));
-        let mut nodes: Vec<NodeId> = outdated.map(|link| link.peer.node.clone()).collect();
-        sort(&mut nodes);
-        nodes
-    }
-
     /// Starts a query and returns its number. The caller ends it with [`Node::take_outcome`].
     pub(crate) fn query(&mut self, group: &Group, question: Question) -> u64 {
         self.links.activate();

@@ -29,7 +29,6 @@ pub fn gap_report(input: &[u8]) -> bool {
     let now = Now { time: Duration::ZERO, generation: 1 };
     gaps.handle_peer_up(&peer, None, now);
     gaps.handle_heard(&peer, now);
-    gaps.handle_capabilities(&peer, true, now);
     gaps.handle_report(&peer, report, None, now);
     gaps.handle_peer_down(&peer, 0, now);
     gaps.handle_timeout(false, Now { time: GRACE, ..now });

@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::driver::introduction::Introduction;
 use crate::node::group_list;
 use crate::node::message::{Cast, DataMessage, Message};
-use crate::node::relay::{Audience, Features, NewCast, Places, Sent, Wire};
+use crate::node::relay::{Audience, NewCast, Places, Sent, Wire};
 use crate::node::{JoinStart, Node, Outbound, Settings, Ticket};
 use crate::transport::link::{Effect, LinkConfig, Links, Output, Packet, RawId};
 use crate::transport::{Frame, Lane, Terms};
@@ -430,11 +430,6 @@ impl NodeHarness {
                     }
                     self.up.insert(peer.clone());
                     node.handle_peer_up(peer.clone(), &mut self.wire, now);
-                    // The peer runs this release, runs release 0.1.0, or has not reported its capabilities yet.
-                    let known = [Features::ALL, Features::default()];
-                    if let Some(features) = known.get(usize::from(command >> 4 & 3)) {
-                        node.handle_features(&peer, *features, &mut self.wire);
-                    }
                 }
             }
             1 => {

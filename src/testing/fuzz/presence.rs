@@ -77,10 +77,7 @@ impl Harness {
         let link = link_id(peer);
         let group = Group::from([b'0' + (command >> 5)].as_slice());
         match command & 15 {
-            0 => {
-                node.handle_peer_up(peer.clone());
-                node.handle_peer_supported(link, command < 128);
-            }
+            0 => node.handle_peer_up(peer.clone()),
             1 => node.handle_peer_down(link),
             2..=5 => {
                 if let Some(batch) = Batch::decode(input.bytes()) {

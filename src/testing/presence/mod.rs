@@ -5,8 +5,8 @@
 //! checks every event. Then the faults end, and every watcher must have exactly the tracked entries, first with the
 //! links that are still cut and then with all of them healed. Finally all guards are dropped, and no state may remain.
 //!
-//! Half of the seeds add leave delays, queries and group events, sometimes beside a node of release 0.1.1. A group's
-//! last event must match its entries, also while one link stays cut.
+//! Half of the seeds add leave delays, queries and group events. A group's last event must match its entries, also while
+//! one link stays cut.
 
 mod cluster;
 mod oracle;
@@ -139,7 +139,7 @@ enum Step {
     Room(RoomStep),
 }
 
-/// A step that exercises leave delays, queries or group events. A node of release 0.1.1 has none of them.
+/// A step that exercises leave delays, queries or group events.
 #[derive(Clone, Copy, Debug)]
 enum RoomStep {
     /// Adds a watcher with a leave delay.
@@ -242,10 +242,12 @@ pub fn run(options: &Options) -> Result<Report, Failure> {
     let log_bytes = [300, 4_000][random.below(2)];
     let rules = mutation.map_or(Rules::all(), Rules::broken);
     let settings = Settings { batch_bytes, log_bytes, rules, ..Settings::default() };
-    // The nodes below this index run release 0.1.1.
-    let old = if room_queries { usize::from(random.one_in(5)) } else { nodes };
     let mut schedule = vec![Step::Heal];
-    schedule.extend((old..nodes).map(|node| Step::Room(RoomStep::Listen(node))));
+    if room_queries {
+        // The schedules of the recorded seeds depend on this draw.
+        random.next();
+        schedule.extend((0..nodes).map(|node| Step::Room(RoomStep::Listen(node))));
+    }
     if room_queries && nodes > 2 && seed % 5 == 3 {
         schedule.extend(unheard_close(nodes - 1, (seed / 5 % 16) as usize));
     }
@@ -254,7 +256,7 @@ pub fn run(options: &Options) -> Result<Report, Failure> {
         schedule.push(draw(&mut random, nodes, groups));
     }
     let delays_vacancies = seed % 4 == 3;
-    let build = || Cluster::new(nodes, old, settings).with_delayed_vacancies(delays_vacancies);
+    let build = || Cluster::new(nodes, settings).with_delayed_vacancies(delays_vacancies);
     let mut cluster = build();
     let Some((applied, mut violation)) = kit::replay(&mut cluster, &schedule, seed) else {
         return Ok(cluster.report());

@@ -81,7 +81,7 @@ fn start(group: usize) -> Vec<Step> {
 
 fn play(schedule: &[Step], mutation: Option<Mutation>) -> Result<(), Violation> {
     let rules = mutation.map_or(Rules::all(), Rules::broken);
-    let mut cluster = Cluster::new(3, 0, Settings { rules, ..Settings::default() });
+    let mut cluster = Cluster::new(3, Settings { rules, ..Settings::default() });
     match kit::replay(&mut cluster, schedule, 0) {
         Some((_, violation)) => Err(violation),
         None => Ok(()),

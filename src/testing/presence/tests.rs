@@ -16,7 +16,7 @@ fn toggle_stream(node: usize) -> Step {
 fn assert_vacated<const N: usize>(steps: impl Fn(usize) -> [Step; N]) {
     for batch_bytes in [1, Settings::default().batch_bytes] {
         for group in 0..16 {
-            let mut cluster = Cluster::new(3, 0, Settings { batch_bytes, ..Settings::default() });
+            let mut cluster = Cluster::new(3, Settings { batch_bytes, ..Settings::default() });
             let start = [Step::Heal, toggle_stream(0), toggle_stream(1), END_PERIOD];
             for (index, step) in start.into_iter().chain(steps(group)).enumerate() {
                 cluster.apply_nth(index, step).unwrap();

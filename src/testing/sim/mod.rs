@@ -44,11 +44,11 @@
 //!
 //! To control the order of events, drive a [`Cluster`] directly. Each step returns the first violated guarantee as an
 //! error, so `?` is the only check needed. This example delays a claim, shows that the join waits for it, and then
-//! kills the router. (`node::Settings` is public but hidden from this reference; build it from a `Config`.)
+//! kills the router.
 //!
 //! ```
 //! use muster_router::Config;
-//! use muster_router::node::Settings;
+//! use muster_router::testing::node::Settings;
 //! use muster_router::testing::sim::{CastKind, Cluster};
 //! use muster_router::transport::Lane;
 //!

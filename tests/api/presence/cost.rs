@@ -6,11 +6,11 @@ use async_trait::async_trait;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::MemoryTransport;
 use muster_router::transport::{Frame, Inbound, Problem, SendError, Transport, TransportError};
-use muster_router::{GroupsError, NodeId, Peer};
+use muster_router::{NodeId, Peer};
 use parking_lot::Mutex;
 
 use super::*;
-use crate::support::{node_id, scaled, settle};
+use crate::support::{scaled, settle};
 
 /// The destination and body length of every presence request, and each node's handle for reports.
 #[derive(Clone, Default)]
@@ -26,8 +26,8 @@ impl Traffic {
     }
 }
 
-/// Records presence requests. A node named "old" reports no capabilities, as release 0.1.0 does, one
-/// named "previous" reports those of release 0.1.1, and one named "garbling" truncates its first request.
+/// Records presence requests. A node named "without" reports the capabilities of a build without presence, and one
+/// named "garbling" truncates its first request.
 struct Tap(MemoryTransport, Traffic);
 
 impl Tap {
@@ -39,8 +39,13 @@ impl Tap {
                 }
                 self.1.0.lock().push((to.node.to_string(), frame.body.len()));
             }
-            [1, 0, 2, 1, ..] if self.node().as_str() == "old" => frame.body.clear(),
-            [1, 0, 2, 1, ..] if self.node().as_str() == "previous" => frame.body.truncate(2),
+            [1, 0, 2, 1, ..]
+                if self.node().as_str() == "without" && frame.body.starts_with(&[0xbf, 0xde]) =>
+            {
+                let mut capabilities = frame.body.to_vec();
+                capabilities[1] &= !0x40;
+                frame.body = capabilities.into();
+            }
             _ => {}
         }
         frame
@@ -193,29 +198,6 @@ async fn a_lookup_of_a_key_with_many_entries_spans_frames() {
     assert_eq!((found.entries.len(), found.missing.len()), (20, 0));
 }
 
-// Catches: a new call that ignores an old peer's entries, and a released call that needs the new capability.
-#[tokio::test(start_paused = true)]
-async fn new_calls_name_a_peer_of_the_previous_release() {
-    let ([a, previous], _) = tapped(&Network::new(), ["a", "previous"]).await;
-    let _ada = previous.track("room", "ada", "").await.unwrap();
-    let (room, nodes) = (a.presence("room"), vec![node_id("previous")]);
-    let error = PresenceError::NeedsUpgrade { nodes: nodes.clone() };
-    assert_eq!(room.get("ada").await.unwrap_err(), error);
-    assert_eq!(room.count_entries().await.unwrap_err(), error);
-    assert_eq!(a.watch_groups().await.unwrap_err(), error);
-    assert_eq!(a.groups(None).await.unwrap_err(), GroupsError::NeedsUpgrade { nodes });
-    assert!(error.to_string().contains(r#"room-queries, which ["previous"]"#), "{error}");
-
-    assert_eq!((room.count().await.unwrap().entries, room.list().await.unwrap().keys()), (1, vec!["ada"]));
-    let began = tokio::time::Instant::now();
-    let mut watcher = room.watch_with(WatchOptions::default().leave_delay(MOMENT)).await.unwrap();
-    assert_eq!(next(&mut watcher).await, r#"["ada@previous "]"#);
-    assert!(began.elapsed() < MOMENT);
-    previous.shutdown().await;
-    advance_time(MOMENT).await;
-    assert!(a.watch_groups().await.is_ok());
-}
-
 // Catches: a snapshot in one frame, and a large room that delays small rooms or broadcasts on its link.
 #[tokio::test(start_paused = true)]
 async fn a_large_snapshot_spans_frames_and_stalls_nothing() {
@@ -282,28 +264,28 @@ async fn a_superseded_node_ends_its_watchers_and_loses_its_entries() {
     }
 }
 
-// Catches: a presence frame to an old node, or an old node that is chosen as a directory or named as missing.
+// Catches: a peer without presence that is sent a batch, chosen as a directory or named as missing.
 #[tokio::test(start_paused = true)]
 async fn a_peer_without_presence_is_left_out() {
     let (network, traffic) = (Network::new(), Traffic::default());
     let a = start_tapped(&network, "a", &traffic).await;
     let b = start_tapped(&network, "b", &traffic).await;
     let mut rooms = Vec::new();
-    let mut old = None;
+    let mut without = None;
     for room in 0..20 {
         if room == 10 {
-            old = Some(start_tapped(&network, "old", &traffic).await);
+            without = Some(start_tapped(&network, "without", &traffic).await);
         }
         let room = format!("room{room}");
         let roster = Roster::of(&b, &room).await;
         rooms.push((a.track(&room, "ada", "").await.unwrap(), roster));
     }
-    settle(&[a.clone(), b.clone(), old.unwrap()]).await;
+    settle(&[a.clone(), b.clone(), without.unwrap()]).await;
     for (ada, roster) in &mut rooms {
         let list = b.presence(ada.group().clone()).list().await.unwrap();
         assert_eq!((list.keys(), list.missing.len()), (vec!["ada"], 0));
         assert_eq!(roster.keys(), ["ada"]);
         assert_eq!(roster.leaves, 0);
     }
-    assert_eq!(traffic.bytes_to("old"), 0);
+    assert_eq!(traffic.bytes_to("without"), 0);
 }

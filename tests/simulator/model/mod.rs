@@ -32,14 +32,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_router::node::message::{Cast, DataKind, DataMessage, Message, RoutedOutcome, SelectiveProgress};
-use muster_router::node::relay::{Audience, Begun, FrameId, NewCast, Places, Received, Sent, Wire};
-use muster_router::node::{
-    Effect, JoinStart, Mutation, Node, Outbound, Rules, Settings, Status, Ticket, Time,
-};
 use muster_router::testing::node as entry;
+use muster_router::testing::node::{
+    Audience, Begun, Cast, DataKind, DataMessage, Effect, FrameId, JoinStart, Message, Mutation, NewCast,
+    Node, Outbound, Places, Received, RoutedOutcome, Rules, SelectiveProgress, Sent, Settings, Ticket, Wire,
+};
 use muster_router::transport::Lane;
-use muster_router::{Config, Group, Incarnation, NodeId, Peer, Ring, RingConfig};
+use muster_router::{Config, Group, Incarnation, NodeId, Peer, Ring, RingConfig, Status};
 use stateright::{Checker, Model, Property};
 
 use crate::runner::{number, sized};

@@ -30,7 +30,7 @@ impl Cluster {
         &self,
         s: &mut State,
         i: usize,
-        act: impl FnOnce(&Node<u8>, &mut ModelWire<'_>, Time) -> R,
+        act: impl FnOnce(&Node<u8>, &mut ModelWire<'_>, Duration) -> R,
     ) -> Option<R> {
         let (me, now) = (self.peer(s, i), self.now(s));
         let shared = s.hosts[i].node.take()?;
@@ -118,7 +118,6 @@ impl Cluster {
                             .for_each(|_| self.coverage.mark(CoverPoint::InterimResult));
                         Packet::Selective(acks)
                     }
-                    other => panic!("the model does not know {other:?}"),
                 };
                 s.net
                     .entry((node.me().clone(), to.clone(), lane.index() as u8))
@@ -257,10 +256,7 @@ impl Cluster {
         let earlier: Vec<Peer> = s.hosts[i].up.iter().filter(|p| p.node == peer.node).cloned().collect();
         earlier.iter().for_each(|earlier| self.down(s, i, earlier));
         s.hosts[i].up.insert(peer.clone());
-        self.apply(s, i, move |node, out, now| {
-            node.handle_peer_up(peer.clone(), out, now);
-            entry::negotiate(node, &peer, out);
-        });
+        self.apply(s, i, move |node, out, now| node.handle_peer_up(peer.clone(), out, now));
     }
 
     /// True if neither node has a link, even a half-open one, to any incarnation of the other.

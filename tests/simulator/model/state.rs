@@ -3,7 +3,7 @@
 use super::*;
 
 /// The duration of the timers that must not expire during the search.
-pub(super) const NEVER: Time = Time::from_secs(1 << 20);
+pub(super) const NEVER: Duration = Duration::from_secs(1 << 20);
 
 /// The number of actions of each kind that a path may still take. This bounds the state space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -247,9 +247,9 @@ impl Cluster {
     pub(super) fn settings(&self) -> Settings {
         let mut settings = Settings::from(&Config::default());
         settings.shards = 1;
-        settings.vacancy_cooldown = Time::ZERO;
-        settings.flush_interval = Time::ZERO;
-        settings.join_timeout = Time::from_secs(1);
+        settings.vacancy_cooldown = Duration::ZERO;
+        settings.flush_interval = Duration::ZERO;
+        settings.join_timeout = Duration::from_secs(1);
         for long in [
             &mut settings.heartbeat_interval,
             &mut settings.sweep_interval,
@@ -275,7 +275,7 @@ impl Cluster {
         (self.annotated && ticket % 2 == 1).then(header).into_iter().collect()
     }
 
-    pub(super) fn now(&self, s: &State) -> Time {
-        Time::from_secs(s.now)
+    pub(super) fn now(&self, s: &State) -> Duration {
+        Duration::from_secs(s.now)
     }
 }

@@ -1,6 +1,6 @@
 //! Scripted breaks, stalls and crashes, for the mutations of order, congestion and gaps.
 
-use muster_router::node::Settings;
+use muster_router::testing::node::Settings;
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::{CastKind, Cluster};
 use muster_router::transport::Lane;

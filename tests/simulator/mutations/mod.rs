@@ -18,8 +18,7 @@ mod strong;
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-use muster_router::node::message::Message;
-use muster_router::node::{Mutation, Rules, Settings};
+use muster_router::testing::node::{Message, Mutation, Rules, Settings};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::{CastKind, Cluster, Options, Place, Step, run_fault_free};
 use muster_router::transport::Lane;

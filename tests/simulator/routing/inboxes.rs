@@ -1,7 +1,7 @@
 //! Members that are in several groups, and broadcasts to several groups, under random interleavings, breaks and cuts.
 
 use muster_router::Config;
-use muster_router::node::{Rules, Settings};
+use muster_router::testing::node::{Rules, Settings};
 use muster_router::testing::oracle::{Tally, Violation};
 use muster_router::testing::sim::{CastKind, Cluster, Place, Random, Step};
 use muster_router::transport::Lane;
@@ -50,7 +50,7 @@ fn step(cluster: &mut Cluster, random: &mut Random) -> Result<(), Violation> {
 pub(crate) fn inboxes(seed: u64, rules: Rules) -> Result<Tally, Violation> {
     let mut settings = Settings::from(&Config::default());
     (settings.shards, settings.ring.vnodes, settings.rules) = (1, 4, rules);
-    // Bits 24 and 25 would make node 0 an older release.
+    // Bits 24 and 25 would make the records of missed broadcasts small.
     settings.hash_seed = seed << 32;
     settings.run_from = [0, usize::MAX][(seed / 2 % 2) as usize];
     let (mut cluster, mut random) = (Cluster::new(NODES, GROUPS, settings), Random::new(seed));

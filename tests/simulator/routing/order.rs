@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "test helpers")]
 
 use muster_router::Config;
-use muster_router::node::{Rules, Settings};
+use muster_router::testing::node::{Rules, Settings};
 use muster_router::testing::oracle::{Tally, Violation};
 use muster_router::testing::sim::{CastKind, Cluster, Place, Random, Step};
 use muster_router::transport::Lane;

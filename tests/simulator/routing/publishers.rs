@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use muster_router::Config;
-use muster_router::node::Settings;
+use muster_router::testing::node::Settings;
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::{Cluster, Place, Random, Step};
 use muster_router::transport::Lane;
@@ -42,7 +42,7 @@ fn publishers(seed: u64) -> Result<(), Violation> {
     let mut settings = Settings::from(&Config::default());
     settings.shards = 1;
     settings.ring.vnodes = 4;
-    // Bits 24 and 25 make a node an older release.
+    // Bits 24 and 25 choose small records of missed broadcasts.
     settings.hash_seed = seed << 24;
     let mut cluster = Cluster::new(NODES, GROUPS, settings);
     if random.one_in(2) {

@@ -92,7 +92,7 @@ impl Relay {
         if is_answered || !self.is_overrun() {
             return None;
         }
-        let link = self.links.get_mut(router).filter(|link| link.inbox.is_selective())?;
+        let link = self.links.get_mut(router)?;
         let answers = &mut self.lookups.answers;
         if !answers.contains_key(group) {
             if answers.len() >= MAX_LOOKUPS {

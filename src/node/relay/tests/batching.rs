@@ -14,8 +14,6 @@ use crate::ring::{Ring, RingConfig};
 use crate::types::{BroadcastId, Group, Incarnation, NodeId};
 use crate::view::{View, ViewHash};
 
-const ANNOTATING: Features = Features { selective_acks: false, ..Features::ALL };
-
 #[derive(Default)]
 struct RecordingWire(Vec<(Peer, DataMessage, Bytes)>);
 
@@ -132,49 +130,58 @@ fn start(relay: &mut Relay, cast: NewCast, world: &FixedWorld, out: &mut Recordi
 }
 
 #[test]
-fn headers_are_batched_only_while_every_peer_can_read_them() {
+fn broadcasts_with_and_without_headers_share_a_batch() {
     let (mut out, world) = (RecordingWire::default(), routed_by("b"));
     let mut relay = relay(&mut out);
-    relay.handle_features(&peer("b"), ANNOTATING, &mut out);
-    ["1", "2", "3"].iter().for_each(|it| start(&mut relay, with_header(it), &world, &mut out));
-    assert_eq!(out.take_sent(), [sent("b", &[1], "1"), sent("b", &[2], "2"), sent("b", &[3], "3")]);
-    relay.handle_features(&peer("c"), ANNOTATING, &mut out);
-    [request("4"), with_header("5")].into_iter().for_each(|it| start(&mut relay, it, &world, &mut out));
-    relay.handle_peer_up(&peer("old"), &mut out);
-    start(&mut relay, request("6"), &world, &mut out);
+    for broadcast in [with_header("1"), request("2"), with_header("3"), request("4")] {
+        start(&mut relay, broadcast, &world, &mut out);
+    }
     relay.release(&mut out);
-    assert_eq!(out.take_sent(), [sent("b", &[4, 5], "45"), sent("b", &[6], "6")]);
-    // The router leaves the newcomer to the origin, which may send it only the plain frame.
-    let outcome = RoutedOutcome::Targeted { nodes: 2, turns: Vec::new(), failed: vec![peer("old")] };
-    let left_out = [4, 6].map(|seq| Routed { seq, outcome: outcome.clone() });
-    let routed = (1..4).map(forwarded).chain(left_out).collect();
-    relay.handle_progress(&peer("b"), Progress { hop: 5, routed }, &mut out);
-    assert_eq!(out.take_sent(), [sent("old", &[6], "6")]);
-    assert_eq!(relay.drops().given_up, 2);
+    assert_eq!(out.take_sent(), [sent("b", &[1], "1"), sent("b", &[2, 3, 4], "234")]);
 }
 
+// A 0.1.5 origin sends a broadcast with headers alone until it has the capabilities of all its peers.
 #[test]
-fn a_router_forwards_annotations_in_order_and_only_to_peers_that_read_them() {
+fn a_router_forwards_lone_annotated_and_plain_frames_in_order() {
     let (mut out, mut world) = (RecordingWire::default(), routed_by("b"));
     let mut origin = relay(&mut out);
-    ["b", "c"].iter().for_each(|name| origin.handle_features(&peer(name), ANNOTATING, &mut out));
     ["1", "2", "3"].iter().for_each(|it| start(&mut origin, with_header(it), &world, &mut out));
     origin.release(&mut out);
-    start(&mut origin, request("4"), &world, &mut out);
+    ["4", "5"].iter().for_each(|it| start(&mut origin, request(it), &world, &mut out));
     origin.release(&mut out);
     let frames = std::mem::take(&mut out.0);
     let mut router = Relay::new(peer("b"), &Settings::from(&Config::default()));
-    ["a", "c", "old"].iter().for_each(|name| router.handle_peer_up(&peer(name), &mut out));
-    world.holders = vec![peer("c"), peer("old")].into();
+    ["a", "c"].iter().for_each(|name| router.handle_peer_up(&peer(name), &mut out));
+    world.holders = vec![peer("c")].into();
     for (_, message, body) in frames {
-        router.handle_data(&peer("a"), message, body, &world, &mut out, Time::ZERO);
+        router.receive_frame(&peer("a"), message, body, &world, &mut out, Time::ZERO);
     }
-    assert_eq!(out.take_sent(), [sent("c", &[1], "1"), sent("old", &[1], "1")], "no capabilities are known");
-    router.handle_features(&peer("c"), ANNOTATING, &mut out);
-    router.handle_features(&peer("old"), Features::default(), &mut out);
-    assert_eq!(out.take_sent(), [sent("c", &[2, 3], "23"), sent("c", &[4], "4")]);
+    assert_eq!(out.take_sent(), [sent("c", &[1], "1"), sent("c", &[2, 3], "23"), sent("c", &[4, 5], "45")]);
     router.handle_progress(&peer("c"), Progress { hop: 3, routed: Vec::new() }, &mut out);
-    assert_eq!(router.serving(), 0, "the old peer is left to the origin");
+    assert_eq!(router.serving(), 0);
+}
+
+// A 0.1.5 router queues an annotated batch until it has the holder's capabilities, and sends no interim result. It
+// leaves the holder to the origin if the link fails first.
+#[test]
+fn an_annotated_batch_that_the_router_has_queued_stays_open_and_is_resent() {
+    let (mut out, world) = (RecordingWire::default(), routed_by("b"));
+    let mut relay = relay(&mut out);
+    ["1", "2", "3"].iter().for_each(|it| start(&mut relay, with_header(it), &world, &mut out));
+    relay.release(&mut out);
+    out.take_sent();
+    relay.handle_progress(&peer("b"), Progress { hop: 2, routed: vec![forwarded(1)] }, &mut out);
+    relay.handle_timeout(&mut out, Time::from_secs(1));
+    assert_eq!((relay.open(), out.take_sent()), (2, vec![]));
+    let outcome = RoutedOutcome::Targeted { nodes: 2, turns: Vec::new(), failed: vec![peer("c")] };
+    relay.handle_progress(
+        &peer("b"),
+        Progress { hop: 2, routed: vec![Routed { seq: 2, outcome }] },
+        &mut out,
+    );
+    assert_eq!(out.take_sent(), [sent("c", &[2, 3], "23")]);
+    relay.handle_progress(&peer("c"), Progress { hop: 1, routed: Vec::new() }, &mut out);
+    assert_eq!((relay.open(), relay.drops().given_up), (0, 0));
 }
 
 #[test]
@@ -248,7 +255,6 @@ fn held_broadcasts_form_one_batch_with_separate_receipts() {
     assert_eq!((relay.poll_action().map(Effect::from), relay.open()), (None, 4));
     relay.release(&mut out);
     assert_eq!(out.take_sent(), [sent("b", &[2, 3, 4], "twofour")]);
-    relay.abandon(3);
     let routed = |seq| Routed {
         seq,
         outcome: RoutedOutcome::Targeted { nodes: 2, turns: Vec::new(), failed: Vec::new() },
@@ -256,7 +262,7 @@ fn held_broadcasts_form_one_batch_with_separate_receipts() {
     relay.handle_progress(&peer("b"), Progress { hop: 2, routed: vec![routed(1), routed(2)] }, &mut out);
     let receipts: Vec<(u64, u64)> =
         std::iter::from_fn(|| relay.poll_settled()).map(|it| (it.ticket.0, it.id.seq)).collect();
-    assert_eq!(receipts, [(1, 1), (2, 2), (4, 4)], "the third receipt was abandoned");
+    assert_eq!(receipts, [(1, 1), (2, 2), (3, 3), (4, 4)]);
     assert_eq!((relay.open(), relay.open.load().bytes), (0, 0));
 }
 
@@ -424,14 +430,15 @@ fn the_router_splits_a_batch_by_holder() {
     relay.handle_peer_up(&peer("d"), &mut out);
     let batch = batch("d", &[(5, "b", 1), (6, "b", 1), (8, "bc", 1), (9, "c", 1), (11, "b", 1)]);
     let message = DataMessage::Route { cast: batch, hash: ViewHash::from_raw(7), sent_to: None };
-    let delivery = relay.handle_data(&peer("d"), message, "12345".into(), &ByName, &mut out, Time::ZERO);
+    let delivery = relay.receive_frame(&peer("d"), message, "12345".into(), &ByName, &mut out, Time::ZERO);
     assert_eq!(out.take_sent(), [sent("b", &[5, 6, 8, 11], "1235"), sent("c", &[8, 9], "34")]);
     let delivery = delivery.expect("not a duplicate");
     let groups: Vec<_> = delivery.cast.items().map(|(seq, group)| (seq, group.as_bytes().len())).collect();
     assert_eq!(groups, [(5, 1), (6, 1), (8, 2), (9, 1), (11, 1)]);
     let done = || Progress { hop: 1, routed: Vec::new() };
     relay.handle_progress(&peer("b"), done(), &mut out);
-    assert_eq!(relay.poll_progress(&peer("d")), None, "c has not acknowledged yet");
+    let early = relay.poll_progress(&peer("d")).unwrap_or_default();
+    assert_eq!(early, Progress::default(), "c has not acknowledged yet");
     relay.handle_progress(&peer("c"), done(), &mut out);
     let outcome = RoutedOutcome::Targeted { nodes: 1, turns: vec![2, 1, 1], failed: Vec::new() };
     let answer = relay.poll_progress(&peer("d")).map(|progress| progress.routed);
@@ -489,14 +496,15 @@ fn duplicates_within_a_batch_are_not_delivered() {
     let (mut out, world) = (RecordingWire::default(), routed_by("b"));
     let mut relay = relay(&mut out);
     let mut whole = batch("c", &[(5, "g", 1), (6, "g", 0), (7, "g", 2)]);
-    let (part, body) = whole.only(&"abc".into(), |place| place == 1).expect("one");
+    let (part, body) = whole.part(&"abc".into(), Places::one(0)).expect("one");
     let mut take = |from: &str, cast: &Cast, body: &Bytes| {
         let message = DataMessage::Deliver { cast: cast.clone(), targeted: true };
-        let it = relay.handle_data(&peer(from), message, body.clone(), &world, &mut out, Time::ZERO)?;
-        Some(it.cast.payloads(&it.body).map(|(seq, _, payload)| (seq, payload)).collect::<Vec<_>>())
+        let it = relay.receive_frame(&peer(from), message, body.clone(), &world, &mut out, Time::ZERO)?;
+        let new = it.cast.payloads(&it.body).enumerate().filter(|(place, _)| !it.duplicates.contains(*place));
+        Some(new.map(|(_, (seq, _, payload))| (seq, payload)).collect::<Vec<_>>())
     };
-    assert_eq!(take("b", &part, &body), Some(vec![(6, "".into())]));
-    assert_eq!(take("c", &whole, &"abc".into()), Some(vec![(5, "a".into()), (7, "bc".into())]));
+    assert_eq!(take("b", &part, &body), Some(vec![(5, "a".into())]));
+    assert_eq!(take("c", &whole, &"abc".into()), Some(vec![(6, "".into()), (7, "bc".into())]));
     whole.hop = 2;
-    assert_eq!(take("c", &whole, &"abc".into()), None);
+    assert_eq!(take("c", &whole, &"abc".into()), Some(vec![]));
 }

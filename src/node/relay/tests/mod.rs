@@ -12,7 +12,8 @@ use bytes::Bytes;
 use super::dedupe::RETURN_TTL;
 use super::*;
 use crate::config::Config;
-use crate::node::message::{Cast, DataMessage, Progress};
+use crate::node::message::{Cast, DataMessage, Message, Progress};
+use crate::node::outputs::Outbound;
 use crate::node::published::{Flood, Published};
 use crate::types::BroadcastId;
 use crate::types::{Incarnation, NodeId};
@@ -41,6 +42,46 @@ impl World for UnreadyWorld {
     }
 }
 
+/// Shorthands for what a node and its driver do with a relay.
+impl Relay {
+    fn broadcast(&mut self, broadcast: NewCast, world: &impl World, wire: &mut impl Wire) -> Begun {
+        self.try_broadcast(&broadcast, None, Approach::default(), world, wire).begun
+    }
+
+    fn receive_frame(
+        &mut self,
+        from: &Peer,
+        message: DataMessage,
+        body: Bytes,
+        world: &impl World,
+        wire: &mut impl Wire,
+        now: Time,
+    ) -> Option<Received> {
+        let mut arrival = Arrival::new(from, message, body);
+        arrival.look_up(&self.me, world);
+        if self.receive(&mut arrival, wire, now) { Some(arrival.frame) } else { None }
+    }
+
+    /// Removes a link, and gives up its whole backlog at once.
+    fn handle_peer_down(&mut self, peer: &Peer, wire: &mut impl Wire) {
+        self.remove_link(peer, wire);
+        self.finish_backlog(peer, wire);
+    }
+
+    /// Returns the cumulative part of the next acknowledgement for `to`.
+    fn poll_progress(&mut self, to: &Peer) -> Option<Progress> {
+        match self.poll_acks(to)?.message {
+            Outbound::Message(Message::Progress(progress)) => Some(progress),
+            Outbound::Selective(acks) => Some(acks.progress),
+            Outbound::Message(other) => panic!("a relay sent {other:?}"),
+        }
+    }
+
+    fn poll_settled(&mut self) -> Option<Settled> {
+        self.outputs.pop_receipt().map(|receipt| receipt.settled)
+    }
+}
+
 fn peer(name: &str) -> Peer {
     Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
 }
@@ -65,21 +106,27 @@ fn unknown_peer_duplicate_and_out_of_order_frames_are_not_handled() {
     let mut relay = Relay::new(peer("a"), &Settings::from(&Config::default()));
     let world = UnreadyWorld(peer("a"));
     let take = |relay: &mut Relay, hop, seq| {
-        relay
-            .handle_data(&peer("b"), deliver(hop, seq, "c"), Bytes::new(), &world, &mut NoLinks, Time::ZERO)
-            .map(|delivery| delivery.hop)
+        relay.receive_frame(
+            &peer("b"),
+            deliver(hop, seq, "c"),
+            Bytes::new(),
+            &world,
+            &mut NoLinks,
+            Time::ZERO,
+        )
     };
     assert_eq!(take(&mut relay, 1, 1), None, "b is not connected");
     relay.handle_peer_up(&peer("b"), &mut NoLinks);
-    assert_eq!(take(&mut relay, 1, 1), Some(1));
+    let first = take(&mut relay, 1, 1).unwrap();
     assert_eq!(take(&mut relay, 1, 1), None, "repeated frame number");
     assert_eq!(take(&mut relay, 3, 3), None, "frame 2 is missing");
     assert_eq!(relay.violations(), 1);
-    relay.delivered(&peer("b"), 3);
     assert_eq!(relay.poll_progress(&peer("b")), None, "a rejected frame must not be acknowledged");
-    relay.delivered(&peer("b"), 1);
+    relay.complete(&first.frame, Places::ALL);
     assert_eq!(relay.poll_progress(&peer("b")), Some(Progress { hop: 1, routed: Vec::new() }));
-    assert_eq!(take(&mut relay, 2, 1), None, "duplicate broadcast in a new frame");
+    let second = take(&mut relay, 2, 1).unwrap();
+    assert!(second.duplicates.contains(0), "duplicate broadcast in a new frame");
+    relay.complete(&second.frame, Places::ALL);
     assert_eq!(relay.poll_progress(&peer("b")).map(|p| p.hop), Some(2), "duplicates are acknowledged");
 }
 
@@ -124,8 +171,8 @@ fn an_unreadable_frame_counts_as_handled_and_holds_nothing_back() {
     relay.skip(&peer("b"));
     assert_eq!(relay.poll_progress(&peer("b")).map(|p| p.hop), Some(1));
     let delivery =
-        relay.handle_data(&peer("b"), deliver(2, 1, "b"), Bytes::new(), &world, &mut NoLinks, Time::ZERO);
-    assert_eq!(delivery.map(|delivery| delivery.hop), Some(2));
+        relay.receive_frame(&peer("b"), deliver(2, 1, "b"), Bytes::new(), &world, &mut NoLinks, Time::ZERO);
+    assert_eq!(delivery.map(|delivery| delivery.frame.hop), Some(2));
     assert_eq!(relay.violations(), 0);
 }
 
@@ -135,13 +182,16 @@ fn a_duplicate_stays_marked_however_late_it_is_completed() {
     let settings = Settings::from(&Config::default());
     let (mut relay, world, b) = (Relay::new(peer("a"), &settings), UnreadyWorld(peer("a")), peer("b"));
     relay.handle_peer_up(&b, &mut NoLinks);
-    relay.handle_data(&b, deliver(1, 1, "c"), Bytes::new(), &world, &mut NoLinks, Time::ZERO).unwrap();
+    let first =
+        relay.receive_frame(&b, deliver(1, 1, "c"), Bytes::new(), &world, &mut NoLinks, Time::ZERO).unwrap();
     let second =
         relay.receive_frame(&b, deliver(2, 1, "c"), Bytes::new(), &world, &mut NoLinks, Time::ZERO).unwrap();
     let late = 2 * RETURN_TTL;
     relay.handle_timeout(&mut NoLinks, late);
     assert!(second.duplicates.contains(0));
-    relay.delivered(&b, 2);
+    for received in [first, second] {
+        relay.complete(&received.frame, Places::ALL);
+    }
     relay.handle_timeout(&mut NoLinks, 2 * late);
     assert_eq!(relay.footprint(), 0, "the window must expire afterwards");
 }

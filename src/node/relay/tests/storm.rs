@@ -5,7 +5,7 @@
 //!
 //! * P1: every holder that stays connected to the origin receives the broadcast.
 //! * P2: no node receives a broadcast twice.
-//! * P3: the broadcasts of one origin to one group arrive in order. With a node of an older release, only without faults.
+//! * P3: the broadcasts of one origin to one group arrive in order.
 //! * P6: every awaited receipt is issued.
 //! * P7: open broadcasts stay within their limits, and only the deduplication windows outlive the traffic.
 //!
@@ -305,10 +305,6 @@ impl Storm {
             Some(Begun::Sent { id, deliver_here }) => {
                 assert!(deliver_here);
                 self.begun += 1;
-                if self.random.one_in(10) && self.tickets.contains_key(&ticket) {
-                    self.tickets.remove(&ticket);
-                    self.step(n, |relay, _| relay.abandon(id.seq));
-                }
                 let key = (id.origin, id.seq);
                 self.broadcasts.insert(key, BroadcastRecord { origin: n, group, once, recipients });
             }
@@ -361,10 +357,6 @@ impl Storm {
         self.net.channels[a][b] = Channel { connected: true, ..Channel::default() };
         let peer = self.net.peer(b);
         self.step(a, |relay, out| relay.handle_peer_up(&peer, out));
-        // In every third run, node 0 lacks the capabilities.
-        let features =
-            if a.min(b) > 0 || !self.seed.is_multiple_of(3) { Features::ALL } else { Features::default() };
-        self.step(a, |relay, out| relay.handle_features(&peer, features, out));
         // As in the real handshake, both ends see the new session before any frame is sent.
         if !self.net.channels[b][a].connected {
             self.up(b, a);
@@ -472,9 +464,7 @@ impl Storm {
                     "seed {}",
                     self.seed
                 );
-                if (self.fixed_router.is_some() || !self.seed.is_multiple_of(3))
-                    && !delivery.cast.at_most_once
-                {
+                if !delivery.cast.at_most_once {
                     let last = self.last.insert((me, origin.clone(), usize::from(group.as_bytes()[0])), seq);
                     let rises = last.is_none_or(|last| last < seq);
                     assert!(rises, "seed {}: P3: n{to} got {origin}:{seq} after {last:?}", self.seed);
@@ -712,10 +702,7 @@ fn order_is_preserved_without_faults() {
 
 #[test]
 fn order_is_preserved_while_the_router_suspects_holders() {
-    // Every third seed has nodes of an older release, which keep no order through a suspicion.
-    (0..scaled(75))
-        .filter(|seed| !seed.is_multiple_of(3))
-        .for_each(|seed| run_calm(seed, Rules::all(), true));
+    (0..scaled(75)).for_each(|seed| run_calm(seed, Rules::all(), true));
 }
 
 /// Mutation test: the storm must detect each relay mutation, by the property that it is expected to violate.

@@ -37,7 +37,6 @@ pub(super) enum Topic {
     Owners,
     Subscription,
     Changes,
-    // The topics from here on need the capability `RoomQueries`.
     Ask(u64),
     Reply(u64),
     Listening,
@@ -74,8 +73,6 @@ struct PeerLists {
 pub(super) struct Link {
     pub(super) peer: Peer,
     pub(super) suspect: bool,
-    /// Whether the peer has the capability `RoomQueries`. Nothing is sent until that is known.
-    pub(super) room_queries: Option<bool>,
     /// The peer's unanswered questions, by query.
     pub(super) questions: BTreeMap<u64, Question>,
     lists: PeerLists,
@@ -144,7 +141,6 @@ impl Links {
             last_number: 0,
         };
         links.add(me);
-        links.handle_capability(links.me, true);
         links
     }
 
@@ -188,8 +184,8 @@ impl Links {
     /// Returns a peer that can be a backup in `group`, whether it listens or not. A suspect is the last choice.
     pub(super) fn any_backup(&self, group: &Group) -> Option<LinkId> {
         let score = scores(group);
-        let able = self.all.iter().filter(|(id, link)| **id != self.me && link.room_queries == Some(true));
-        able.max_by_key(|(id, link)| (!link.suspect, score(id))).map(|(id, _)| *id)
+        let peers = self.all.iter().filter(|(id, _)| **id != self.me);
+        peers.max_by_key(|(id, link)| (!link.suspect, score(id))).map(|(id, _)| *id)
     }
 
     pub(super) fn rank(&self, id: LinkId) -> Rank {
@@ -218,7 +214,6 @@ impl Links {
         let link = Link {
             peer,
             suspect: false,
-            room_queries: None,
             questions: BTreeMap::new(),
             lists: PeerLists::default(),
             queue: VecDeque::new(),
@@ -326,22 +321,9 @@ impl Links {
 
 // Nodes that cannot answer.
 impl Links {
-    /// Records whether a peer has the capability `RoomQueries`, which lets batches go to it. The peer now belongs in
-    /// this node's list of peers, so that list counts as unsent on every link.
-    pub(super) fn handle_capability(&mut self, id: LinkId, room_queries: bool) {
-        let Some(link) = self.all.get_mut(&id) else { return };
-        link.room_queries = Some(room_queries);
-        for (other, link) in &mut self.all {
-            link.lists.sent = false;
-            if self.active && (*other == id || link.is_direct()) {
-                self.effects.push(Effect::Transmit(*other));
-            }
-        }
-    }
-
     /// True if a query should wait for this peer.
     pub(super) fn may_reply(&self, id: LinkId) -> bool {
-        self.all.get(&id).is_some_and(|link| !link.suspect && link.room_queries != Some(false))
+        self.all.get(&id).is_some_and(|link| !link.suspect)
     }
 
     /// Returns the nodes that a peer is connected to and this node is not.
@@ -357,7 +339,7 @@ impl Links {
 
     /// False if some node is known to be out of reach of every query.
     pub(super) fn reaches_all(&self) -> bool {
-        self.all.values().all(|link| link.lists.unreached.is_empty() && link.room_queries != Some(false))
+        self.all.values().all(|link| link.lists.unreached.is_empty())
     }
 
     /// Stores a peer's list of its own peers, from which this node learns of the nodes that it cannot reach.
@@ -397,7 +379,7 @@ impl Links {
         if to == self.me || self.breaks(Mutation::PeersNotShared) {
             return None;
         }
-        let link = self.all.get_mut(&to).filter(|link| link.room_queries == Some(true))?;
+        let link = self.all.get_mut(&to)?;
         let is_wanted = link.lists.wanted || link.is_direct();
         link.lists.wanted = false;
         if !is_wanted || link.promise == Some(self.placement) || link.lists.sent {
@@ -406,8 +388,7 @@ impl Links {
         link.lists.sent = true;
         let mut peers = Vec::new();
         let mut bytes = 0;
-        // A peer whose capabilities have not arrived is left out, because it may not support presence.
-        for link in self.all.values().filter(|link| link.room_queries.is_some()) {
+        for link in self.all.values() {
             bytes += peer_len(&link.peer);
             if bytes > MAX_PEERS_BYTES {
                 break;

@@ -390,11 +390,11 @@ impl Replica {
         self.advance(links);
     }
 
-    /// Removes the entries of a peer that went down. The open rounds that involved the peer name `report` as missing.
-    pub(super) fn handle_link_down(&mut self, links: &mut Links, gone: LinkId, report: Option<&NodeId>) {
+    /// Removes the entries of a peer that went down. The open rounds that involved the peer list `name` as missing.
+    pub(super) fn handle_link_down(&mut self, links: &mut Links, gone: LinkId, name: &NodeId) {
         if self.sources.get(gone).is_some() || (gone == self.directory && self.round > self.looked_up) {
             for watcher in &self.starting {
-                self.readers.entry(*watcher).or_default().missing.extend(report.cloned());
+                self.readers.entry(*watcher).or_default().missing.insert(name.clone());
             }
         }
         if links.breaks(Mutation::EntriesOutliveNode) {

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use self::rooms::{DELAY, Rooms};
 use super::oracle::{Live, Observer, Truth};
 use super::{Report, Step};
-use crate::presence::node::message::{Batch, Message};
+use crate::presence::node::message::Batch;
 use crate::presence::node::{Effect, LinkId, Node, Removal, Settings, link_id};
 use crate::presence::{EntryId, PresenceEvent, Record};
 use crate::testing::kit::{Checked, End, Mesh, Simulation};
@@ -57,8 +57,6 @@ pub(super) struct Cluster {
     tracked: BTreeSet<EntryId>,
     observers: Vec<Observer>,
     rooms: Rooms,
-    /// True if a node of release 0.1.1 has received a message that it does not know.
-    misread: bool,
     report: Report,
 }
 
@@ -66,15 +64,10 @@ fn group(index: usize) -> Group {
     format!("g{index}").into()
 }
 
-/// Returns true for the eight messages of release 0.1.1.
-fn is_released(message: &Message) -> bool {
-    postcard::to_allocvec(message).is_ok_and(|bytes| bytes.first().is_some_and(|tag| *tag < 8))
-}
-
 // Nodes and watchers.
 impl Cluster {
-    /// Creates unconnected nodes, of which the first `old` run release 0.1.1.
-    pub(super) fn new(nodes: usize, old: usize, settings: Settings) -> Self {
+    /// Creates unconnected nodes.
+    pub(super) fn new(nodes: usize, settings: Settings) -> Self {
         let name = |index| NodeId::new(format!("n{index}")).unwrap_or_else(|_| NodeId::placeholder());
         let hosts = (0..nodes).map(|index| Host::new(Peer::new(name(index), Incarnation::MIN), settings));
         let mut cluster = Self {
@@ -85,8 +78,7 @@ impl Cluster {
             truth: Truth::new(),
             tracked: BTreeSet::new(),
             observers: Vec::new(),
-            rooms: Rooms::new(old),
-            misread: false,
+            rooms: Rooms::default(),
             report: Report::default(),
         };
         for node in 0..nodes {
@@ -154,7 +146,7 @@ impl Cluster {
         let id = id.clone();
         let live = live.clone();
         if let Some(mut removal) = removal {
-            if removal == Removal::Immediate && live.key == "k2" && live.node >= self.rooms.old {
+            if removal == Removal::Immediate && live.key == "k2" {
                 self.expect_immediate_leave(&id, &live);
             } else {
                 removal = Removal::Delayed;
@@ -239,15 +231,12 @@ impl Cluster {
     }
 
     /// Reads each new watcher's first snapshot as soon as it is ready, as `list` does, and checks the queries that have
-    /// ended. Also fails if an old node has received a message that it does not know.
+    /// ended.
     fn read_lists(&mut self) -> Checked {
         for index in 0..self.observers.len() {
             if self.observers[index].at_start.is_some() {
                 self.read(index)?;
             }
-        }
-        if self.misread {
-            return Err(Violation::new("capability", "an old node has received a new message"));
         }
         self.read_queries()
     }
@@ -323,10 +312,7 @@ impl Cluster {
         if !session.broken && session.sides[side].end == End::Waiting {
             let peer = self.hosts[b].peer.clone();
             session.sides[side] = Side { end: End::Up, peer: Some(peer.clone()), ..Side::default() };
-            let id = link_id(&peer);
-            let room_queries = a.min(b) >= self.rooms.old;
             self.input(a, |node| node.handle_peer_up(peer));
-            self.input(a, |node| node.handle_peer_supported(id, room_queries));
         }
     }
 
@@ -408,8 +394,6 @@ impl Cluster {
         let Some(bytes) = (if newest { wire.pop_back() } else { wire.pop_front() }) else { return false };
         self.report.trace = xxh3_64_with_seed(&bytes, self.report.trace);
         let Some(batch) = Batch::decode(&bytes) else { return false };
-        self.misread |=
-            to < self.rooms.old && batch.messages.iter().any(|(_, message)| !is_released(message));
         self.input(to, |node| node.handle_batch(id, &batch));
         true
     }
@@ -550,9 +534,7 @@ impl Simulation for Cluster {
         }
         self.wait(DELAY);
         self.run()?;
-        // No group is reported as vacated beside a node of release 0.1.1, so tenures are still pending there.
-        let has_tenures = |node: &Node| self.rooms.old == 0 && node.tenures_len() > 0;
-        let leaks = |node: &Node| node.state_len() > 0 || node.needs_tick() || has_tenures(node);
+        let leaks = |node: &Node| node.state_len() > 0 || node.needs_tick() || node.tenures_len() > 0;
         match self.hosts.iter().find(|host| leaks(&host.node)) {
             Some(host) => Err(Violation::new("no leak", format!("{} retains {:?}", host.peer, host.node))),
             None => Ok(Duration::ZERO),

@@ -51,8 +51,6 @@ struct Period {
 /// The state of the checks of leave delays, queries and group events.
 #[derive(Default)]
 pub(super) struct Rooms {
-    /// The nodes below this index run release 0.1.1.
-    pub(super) old: usize,
     pub(super) now: Duration,
     /// The time at which each entry was removed, or its owner first lacked a session.
     pub(super) gone_at: BTreeMap<EntryId, Duration>,
@@ -71,10 +69,6 @@ pub(super) struct Rooms {
 }
 
 impl Rooms {
-    pub(super) fn new(old: usize) -> Self {
-        Self { old, ..Self::default() }
-    }
-
     /// Requires `group`, which has had a confirmed entry, to be reported as vacated if it ends the period empty. Does
     /// nothing after a failure or once the period's first streams have closed, because the entry's owner may then have
     /// known of no stream.
@@ -119,8 +113,6 @@ impl Cluster {
 
     pub(super) fn apply_room_step(&mut self, step: RoomStep) -> Checked {
         match step {
-            RoomStep::Watch { node, .. } | RoomStep::Query { node, .. } | RoomStep::Listen(node)
-                if node < self.rooms.old => {}
             RoomStep::Watch { node, group: index } => self.watch_with_delay(node, group(index)),
             RoomStep::Query { node, group: index, key } => self.query(node, group(index), key),
             RoomStep::Listen(node) => self.toggle_stream(node),
@@ -173,7 +165,7 @@ impl Cluster {
 
     /// Opens a stream on the last node if no node has one, so that the pending reports are read.
     pub(super) fn ensure_stream(&mut self) {
-        if self.rooms.streams.is_empty() && self.rooms.old < self.hosts.len() {
+        if self.rooms.streams.is_empty() {
             self.toggle_stream(self.hosts.len() - 1);
         }
     }
@@ -338,8 +330,8 @@ impl Cluster {
     /// Checks that the last event of each group matches its entries, and returns the groups that have entries.
     fn check_last_events(&self) -> Result<BTreeSet<Group>, Violation> {
         let occupied: BTreeSet<Group> = self.truth.values().map(|live| live.group.clone()).collect();
-        let Rooms { announced, period, old, streams, .. } = &self.rooms;
-        if *old > 0 || streams.is_empty() {
+        let Rooms { announced, period, streams, .. } = &self.rooms;
+        if streams.is_empty() {
             return Ok(occupied);
         }
         let wrong: Vec<_> =
@@ -370,13 +362,13 @@ impl Cluster {
     pub(super) fn end_period(&mut self) -> Checked {
         self.read_group_events()?;
         let occupied = self.check_last_events()?;
-        let Rooms { announced, period, old, streams, .. } = &self.rooms;
+        let Rooms { announced, period, streams, .. } = &self.rooms;
         let has_stream = !streams.is_empty();
-        if *old == 0 && period.failures <= 1 && has_stream {
+        if period.failures <= 1 && has_stream {
             let lost: Vec<&Group> = period.owed.difference(&occupied).collect();
             require(lost.is_empty(), "vacancy reported", || format!("{lost:?} are empty"))?;
         }
-        if *old == 0 && period.failures <= 1 && !period.listeners.is_empty() {
+        if period.failures <= 1 && !period.listeners.is_empty() {
             let lost: Vec<&Group> = occupied.difference(announced).collect();
             require(lost.is_empty(), "first entry reported", || format!("{lost:?} have entries"))?;
         }
@@ -384,8 +376,6 @@ impl Cluster {
         let still_owed = if period.failures == 0 { period.owed.clone() } else { BTreeSet::new() };
         self.rooms.announced.clone_from(&occupied);
         self.rooms.period = Period {
-            // A node of release 0.1.1 cannot take part in group events, so each period begins as if after a failure.
-            failures: self.rooms.old,
             listeners: self.rooms.streams.keys().copied().collect(),
             initial: self.truth.keys().cloned().collect(),
             owed: if has_stream { occupied } else { still_owed },
@@ -403,7 +393,7 @@ impl Cluster {
         };
         let group = self.observers[index].group.clone();
         let is_new = |node: &usize| !self.rooms.delayed.contains(&(*node, group.clone()));
-        let Some(node) = (self.rooms.old..self.hosts.len()).find(is_new) else { return Ok(()) };
+        let Some(node) = (0..self.hosts.len()).find(is_new) else { return Ok(()) };
         let silent = (0..self.hosts.len()).find(|other| ![node, self.observers[index].node].contains(other));
         if let Some(silent) = silent {
             self.stalled.insert((silent, node));
@@ -426,17 +416,17 @@ impl Cluster {
     /// Checks each node's list of its own groups. Also checks that its watchers and queries name as missing exactly the
     /// nodes that it cannot reach but one of its peers can.
     pub(super) fn check_nodes(&mut self) -> Checked {
-        let new = self.rooms.old..self.hosts.len();
         let group = group(0);
-        for node in new.clone() {
+        for node in 0..self.hosts.len() {
             let own = self.truth.values().filter(|live| live.node == node).map(|live| &live.group);
             let is_exact = self.hosts[node].node.groups_after(&[]).eq(own.collect::<BTreeSet<_>>());
             require(is_exact, "local groups", || {
                 format!("n{node} lists other groups than its entries have")
             })?;
 
-            let via_peer =
-                |far: &usize| new.clone().any(|via| self.is_intact(node, via) && self.is_intact(via, *far));
+            let via_peer = |far: &usize| {
+                (0..self.hosts.len()).any(|via| self.is_intact(node, via) && self.is_intact(via, *far))
+            };
             let far = (0..self.hosts.len()).filter(|far| !self.is_intact(node, *far)).filter(via_peer);
             let expected: BTreeSet<NodeId> = far.map(|far| self.hosts[far].peer.node.clone()).collect();
             let watcher = self.input(node, |node| node.watch(&group, Duration::ZERO));
@@ -444,10 +434,8 @@ impl Cluster {
             self.run()?;
             let listed =
                 self.hosts[node].node.count(&group, watcher).map(|count| count.missing).unwrap_or_default();
-            let mut counted = self.input(node, |node| node.take_outcome(query)).unwrap_or_default().missing;
+            let counted = self.input(node, |node| node.take_outcome(query)).unwrap_or_default().missing;
             self.input(node, |node| node.unwatch(&group, watcher));
-            let outdated = self.hosts[node].node.outdated();
-            counted.retain(|name| !outdated.contains(name));
             require(
                 listed.iter().eq(&expected) && counted.iter().eq(&expected),
                 "unreached nodes named",

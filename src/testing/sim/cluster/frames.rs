@@ -6,7 +6,7 @@ use super::*;
 use crate::delivery::{self, Refusal};
 use crate::node::group_list;
 use crate::node::message::SelectiveProgress;
-use crate::node::relay::{Approach, Features};
+use crate::node::relay::Approach;
 
 /// Returns the headers of the run's broadcast number `index`. Every fifth broadcast has one header.
 pub(super) fn headers_of(index: u64) -> Vec<(String, Bytes)> {
@@ -24,19 +24,6 @@ impl Cluster {
             Outbound::Selective(acks) => postcard::to_allocvec(&(SelectiveProgress::KIND, acks)),
         };
         head.map(Bytes::from).map_err(|_| Violation::new("wire", format!("{message:?} cannot be encoded")))
-    }
-
-    /// True in a quarter of the seeded runs, in which place 0 has no capabilities, like a node of release 0.1.0.
-    pub(super) fn is_mixed(&self) -> bool {
-        (self.settings.hash_seed >> 24) % 4 == 3
-    }
-
-    /// Tells a node the capabilities of a new peer.
-    pub(super) fn negotiate(&mut self, place: usize, peer: &Peer) -> Checked {
-        let involves_old_node = self.is_mixed() && (place == 0 || self.names.get(&peer.node) == Some(&0));
-        let features = if involves_old_node { Features::default() } else { Features::ALL };
-        let sent = self.act(place, |node, wire| node.handle_features(peer, features, wire));
-        self.count_payload(place, sent)
     }
 
     /// Puts the node's pending control and bulk messages for `to` on their link.

@@ -179,14 +179,7 @@ impl Cluster {
         if let Some(index) = self.gaps[to].unheard.iter().position(|other| other == peer) {
             self.gaps[to].unheard.swap_remove(index);
             self.oracle.gaps.heard(self.life(to), self.life_of(peer));
-            let reads_numbers = !self.is_mixed() || from != 0;
-            self.gap_input(to, |core, now| {
-                core.handle_heard(peer, now);
-                core.handle_capabilities(peer, true, now);
-                if reads_numbers {
-                    core.enable_numbers(peer);
-                }
-            })?;
+            self.gap_input(to, |core, now| core.handle_heard(peer, now))?;
         }
         let session = self.net.link(from, to).0.session;
         let inbox = &mut self.gaps[to].inbox;

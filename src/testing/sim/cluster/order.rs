@@ -1,6 +1,4 @@
 //! Checks that each member receives an origin's acknowledged broadcasts to a group in order, whatever the faults.
-//!
-//! With a node of an older release in the cluster, only the oracle checks order, while the cluster is calm.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +27,7 @@ impl Cluster {
         member: Joined,
     ) -> Checked {
         let Some(cast) = self.oracle.find(origin, seq) else { return Ok(()) };
-        if self.is_mixed() || self.order.unordered.contains(&cast) {
+        if self.order.unordered.contains(&cast) {
             return Ok(());
         }
         let last = self.order.last.entry((origin, group, member)).or_insert(cast);

@@ -465,7 +465,6 @@ impl Cluster {
                 }
                 Effect::Room => self.retry_broadcasts(place),
                 Effect::Event(NodeEvent::Superseded { .. }) => self.slots[place].superseded = true,
-                Effect::Event(NodeEvent::PeerUp(peer)) => outcome = outcome.and(self.negotiate(place, &peer)),
                 Effect::Event(_) => {}
             }
         }

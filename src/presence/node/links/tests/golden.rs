@@ -7,7 +7,7 @@ use crate::presence::node::message::{Answer, Batch, Found, Lookup, Message, Noti
 use crate::presence::types::{Entry, Record};
 use crate::tests::golden::{assert_covers, check, check_postcard, peer};
 
-/// Returns the messages that need the capability `RoomQueries`.
+/// Returns the messages for queries, group events and immediate leaves.
 fn room_queries() -> Vec<Message> {
     let delay = Duration::new(1, 2);
     let record = Record::new("k".into(), [7].into());
