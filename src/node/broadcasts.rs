@@ -1,12 +1,10 @@
 //! The node's interface to the [relay](super::relay): starting, receiving and acknowledging broadcasts.
 
-use bytes::Bytes;
-
-use super::message::{Cast, DataMessage, SelectiveProgress};
+use super::message::{Cast, SelectiveProgress};
 use super::outputs::Actions;
 use super::relay::{
     Approach, Arrival, Attempt, DeliveredSet, Destination, Drops, FrameId, LinkMeasurements, NewCast, Places,
-    Reach, Received, Relay, Wire,
+    Reach, Relay, Wire,
 };
 use super::{Node, Time};
 use crate::types::{Group, Peer};
@@ -35,11 +33,12 @@ impl<M: Clone> Node<M> {
     }
 
     /// Starts a broadcast, or returns the cause of its refusal.
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn try_broadcast(&self, broadcast: &NewCast, wire: &mut impl Wire) -> Attempt {
         self.begin_broadcast(broadcast, Approach { look_ahead: true, ..Approach::default() }, wire, |_| {})
     }
 
-    /// Like [`Node::try_broadcast`], and passes the relay to `then` before it is unlocked.
+    /// Starts a broadcast, or returns the cause of its refusal. Passes the relay to `then` before it is unlocked.
     pub(crate) fn begin_broadcast(
         &self,
         broadcast: &NewCast,
@@ -63,7 +62,7 @@ impl<M: Clone> Node<M> {
         })
     }
 
-    /// Like [`Node::try_broadcast`], and appends its effects to `actions`.
+    /// Like [`Node::begin_broadcast`], and appends its effects to `actions`.
     pub(crate) fn start_broadcast(
         &self,
         broadcast: &NewCast,
@@ -140,14 +139,15 @@ impl<M: Clone> Node<M> {
     /// Handles a data-lane frame: forwards it if it is a route request, and marks its duplicates.
     ///
     /// Deliver each group's broadcasts in the order of these calls, and report them to [`Node::complete`].
+    #[cfg(any(test, feature = "testing"))]
     pub fn receive_frame(
         &self,
         from: &Peer,
-        message: DataMessage,
-        body: Bytes,
+        message: super::message::DataMessage,
+        body: bytes::Bytes,
         wire: &mut impl Wire,
         now: Time,
-    ) -> Option<Received> {
+    ) -> Option<super::relay::Received> {
         let mut arrival = Arrival::new(from, message, body);
         self.look_up(&mut arrival);
         let is_accepted = self.receive(&mut arrival, wire, now);

@@ -199,6 +199,7 @@ impl Coordinator {
         self.round.is_none() && self.gather.is_none()
     }
 
+    #[cfg(feature = "testing")]
     pub(super) fn announced(&self) -> u64 {
         self.announced
     }

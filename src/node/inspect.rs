@@ -91,6 +91,7 @@ impl<M: Clone> Node<M> {
 
     /// Returns the version with which this node announces its current view. Claims and retractions with a lower version
     /// predate the last view change, whether that was committed or cancelled.
+    #[cfg(feature = "testing")]
     pub fn announced(&self) -> u64 {
         self.coordinator.with(|coordinator| coordinator.announced())
     }
@@ -114,6 +115,7 @@ impl<M: Clone> Node<M> {
 
     /// Returns the total number of entries in the claim shards, routing table, outboxes and relay. Tests use
     /// it to detect leaks.
+    #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "exported by `testing`"))]
     pub fn footprint(&self) -> usize {
         let claims: usize = self.claims.iter().map(|shard| shard.with(|shard| shard.footprint())).sum();
         let rows: usize = self.occupancy.iter().map(|shard| shard.with(|shard| shard.len())).sum();

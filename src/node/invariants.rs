@@ -13,6 +13,7 @@ impl<M: Clone> Node<M> {
     ///
     /// # Errors
     /// A description of the first violation, prefixed with the component's name.
+    #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "exported by `testing`"))]
     pub fn check_invariants(&self) -> Result<(), String> {
         self.check_up_to(usize::MAX)
     }

@@ -32,6 +32,7 @@ impl<M: Clone> Node<M> {
     ///
     /// If the group's router must acknowledge a claim first, returns [`JoinStart::Waiting`]; the result then
     /// arrives as an [`Effect::Joined`](super::Effect) with `ticket`.
+    #[cfg(any(test, feature = "testing"))]
     pub fn join(&self, group: Group, number: u64, handle: M, ticket: Ticket, now: Time) -> JoinStart<M> {
         self.join_with(group, number, handle, || ticket, now)
     }

@@ -182,11 +182,13 @@ impl SelectiveProgress {
     pub(crate) const KIND: u8 = 16;
 
     /// Returns the number of frames that are acknowledged selectively.
+    #[cfg(feature = "testing")]
     pub fn frames(&self) -> usize {
         self.frames.len()
     }
 
     /// Returns the number of interim routing results.
+    #[cfg(feature = "testing")]
     pub fn interim_results(&self) -> usize {
         self.interim.len()
     }
@@ -281,6 +283,7 @@ pub enum DataMessage<C = Cast> {
 
 impl DataMessage<&Cast> {
     /// Clones the borrowed broadcast into an owned message.
+    #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "exported by `testing`"))]
     pub fn cloned(self) -> DataMessage {
         match self {
             DataMessage::Route { cast, hash, sent_to } => {
@@ -426,6 +429,7 @@ impl Cast {
     }
 
     /// Iterates over the sequence number, group and payload of each broadcast, without copying `body`.
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn payloads(&self, body: &Bytes) -> impl Iterator<Item = (u64, &Group, Bytes)> {
         let single = self.lengths.is_empty();
         let mut rest = body.clone();

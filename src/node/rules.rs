@@ -156,6 +156,7 @@ mutations! {
     }
 
     /// Every mutation, in declaration order.
+    #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "exported by `testing`"))]
     pub const ALL;
 }
 

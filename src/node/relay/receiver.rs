@@ -140,7 +140,7 @@ impl Relay {
             return Places::NONE;
         }
         let origin = &metadata.id.origin;
-        // An origin that this node has not met does not report the broadcasts that it misses.
+        // An origin without a link to this node may not have recorded a late broadcast as missed.
         let mut drops_late = from == origin || self.link(origin).is_some();
         if self.rules.breaks(Mutation::LateBroadcastDelivered) {
             drops_late = false;

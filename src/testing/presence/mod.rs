@@ -5,8 +5,8 @@
 //! checks every event. Then the faults end, and every watcher must have exactly the tracked entries, first with the
 //! links that are still cut and then with all of them healed. Finally all guards are dropped, and no state may remain.
 //!
-//! Half of the seeds add leave delays, queries and group events. A group's last event must match its entries, also while
-//! one link stays cut.
+//! Half of the seeds add leave delays, queries and group events. A group's last event must match its entries, also
+//! while one link stays cut.
 
 mod cluster;
 mod oracle;
