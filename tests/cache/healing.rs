@@ -127,7 +127,7 @@ async fn vanish(network: &Network, names: &[&str], (nodes, all): (&mut Vec<Muste
     drop(gone);
 }
 
-// Catches: a loss policy that counts no restart while another node may be running, and so stalls where 0.1.1 continued.
+// Catches: a loss policy that counts no restart while another node may be running, and so stalls.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn three_of_five_nodes_vanish_and_the_cache_continues_when_one_has_restarted() {

@@ -116,7 +116,7 @@ async fn a_value_that_round_trips_as_a_term_stays_one() {
     assert_eq!(found.unwrap(), [record![("n", &name), to_term(&names).unwrap()]]);
 }
 
-// Catches: a byte string where the type, which an old node reads in the same way, would not accept one.
+// Catches: a byte string where the type would not accept one.
 #[tokio::test(start_paused = true)]
 async fn a_sequence_of_bytes_is_stored_as_a_byte_string_if_its_type_reads_one() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]

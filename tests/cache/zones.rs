@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use muster_router::cache::{Cache, CacheConfig, WriteMode};
 use muster_router::transport::link::LinkConfig;
-use muster_router::transport::memory::{Fault, MemoryTransport, Network};
-use muster_router::transport::{Frame, Inbound, SendError, Transport, TransportError};
-use muster_router::{Config, Muster, NodeId, Peer, record};
+use muster_router::transport::memory::{Fault, Network};
+use muster_router::{Config, Muster, record};
 use tokio::time::sleep;
 
 use crate::cluster::{config, count_readable, fill, key_with_primary, open, partitions};
@@ -17,42 +16,6 @@ const NAMES: [&str; 9] = ["a1", "b1", "c1", "a2", "b2", "c2", "a3", "b3", "c3"];
 const KEYS: usize = 100;
 const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
-
-/// A transport on which the node `old` and its peers report their capabilities to each other as release 0.1.3 does.
-struct Mixed(MemoryTransport);
-
-impl Mixed {
-    fn filter(&self, to: &Peer, mut frame: Frame) -> Frame {
-        const RELEASED: [u8; 8] = [191, 222, 255, 1, 0, 0, 0, 0];
-        let is_old = [self.node(), &to.node].iter().any(|node| node.as_str() == "old");
-        if is_old && frame.body.starts_with(&RELEASED[..3]) {
-            frame.body = RELEASED.to_vec().into();
-        }
-        frame
-    }
-}
-
-#[async_trait::async_trait]
-impl Transport for Mixed {
-    fn node(&self) -> &NodeId {
-        self.0.node()
-    }
-    async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
-        self.0.start(inbound).await
-    }
-    async fn send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        self.0.send(to, self.filter(to, frame)).await
-    }
-    fn try_send(&self, to: &Peer, frame: Frame) -> Result<(), SendError> {
-        self.0.try_send(to, self.filter(to, frame))
-    }
-    fn max_frame(&self) -> usize {
-        self.0.max_frame()
-    }
-    async fn shutdown(&self) {
-        self.0.shutdown().await;
-    }
-}
 
 #[derive(Clone, Copy, PartialEq)]
 enum Loss {
@@ -81,7 +44,7 @@ impl Fleet {
     }
 
     async fn add(&mut self, name: &str, zone: Option<&str>) {
-        let mut builder = Muster::builder("rooms").transport(Mixed(self.network.node(name)));
+        let mut builder = Muster::builder("rooms").transport(self.network.node(name));
         if let Some(zone) = zone {
             builder = builder.zone(zone);
         }
@@ -264,33 +227,14 @@ async fn a_sync_write_waits_for_a_second_zone() {
 
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
-async fn labels_arrive_by_rollout_and_move_only_the_replicas_that_share_a_zone() {
-    let mut fleet = Fleet::start(config(), &["a1", "a2", "b1", "b2", "c1", "old"], unlabelled).await;
+async fn labels_arrive_by_rollout() {
+    let mut fleet = Fleet::start(config(), &NAMES[..5], unlabelled).await;
     fleet.assert_placed(unlabelled);
     for name in &NAMES[..5] {
         fleet.restart(name, by_letter(name)).await;
-        fleet.assert_placed(unlabelled);
     }
-    let before: Vec<_> = partitions(&fleet.caches[1]).collect();
-    fleet.stop("old").await;
-    fleet.until_safe().await;
     fleet.assert_placed(by_letter);
-    let mut kept = 0;
-    for (before, after) in before.iter().zip(partitions(&fleet.caches[0])) {
-        let zones: BTreeSet<_> = before.owners.iter().map(|peer| &peer.node.as_str()[..1]).collect();
-        if zones.len() == 2 && !zones.contains("o") {
-            assert_eq!((&before.epoch, &before.owners), (&after.epoch, &after.owners));
-            kept += 1;
-        }
-    }
-    assert!(kept > 0);
     assert_eq!(fleet.single_zone_partitions(), 0);
-
-    // A rollback returns to the placement that the old node derives.
-    fleet.add("old", None).await;
-    fleet.until_safe().await;
-    fleet.assert_placed(unlabelled);
-    assert!(fleet.single_zone_partitions() > 0);
     fleet.assert_intact().await;
 }
 

@@ -79,10 +79,10 @@ fn no_schedule_violates_a_guarantee() {
 
 /// The short form of the sweep ends before it reaches these kinds of run.
 #[test]
-fn strong_caches_loss_policies_and_mixed_releases_converge() {
-    // `Strong` in each kind, then `AnySide`, `Auto`, `Wait`, and `Auto` beside release 0.1.0.
+fn strong_caches_and_loss_policies_converge() {
+    // `Strong` in each kind, then `AnySide`, `Auto` and `Wait`.
     let strong = [(6, Kind::Whole), (14, Kind::Split), (22, Kind::Wild)];
-    for (seed, kind) in strong.into_iter().chain([4, 12, 5, 2].map(|seed| (seed, Kind::Wild))) {
+    for (seed, kind) in strong.into_iter().chain([4, 12, 5].map(|seed| (seed, Kind::Wild))) {
         let options = Options { nodes: Some(3), ..Options::of_seed(seed).kind(kind).steps(150) };
         run(&options.unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
     }
@@ -102,7 +102,7 @@ fn a_drain_beside_an_unnoticed_crash_keeps_the_raft_majority() {
     }
 }
 
-// Catches: a voter that leaves while it is cut off, or while a peer's capabilities are unknown.
+// Catches: a voter that leaves while it is cut off.
 #[test]
 fn a_drained_node_is_no_voter() {
     for seed in [100_558, 400_110, 400_350] {
@@ -181,13 +181,6 @@ fn a_write_is_traced_through_several_merges() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn a_lone_starter_may_put_a_key_whose_delete_is_purged() {
     run(&Options::of_seed(1_798_715_066).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
-}
-
-// Catches: a partition that is never served beside release 0.1.0, because three replicas replace each other in a cycle.
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
-fn a_cycle_of_replacements_ends() {
-    run(&Options::of_seed(1_799_034_099).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 // Catches: a draining node that drops the last copy of a `Strong` partition, just before the group makes it an owner.

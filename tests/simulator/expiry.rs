@@ -19,12 +19,6 @@ fn no_schedule_returns_an_expired_or_replaced_record() {
     assert!(runs < 8 || (read > 0 && expired > 0 && evicted > 0));
 }
 
-// Catches: two clusters that stay apart until a timeout, because a primary of an older release does not stride.
-#[test]
-fn two_clusters_meet_at_once_beside_an_older_release() {
-    run_with_expiry(&Options::of_seed(777_775).steps(400)).unwrap();
-}
-
 // Catches: a final check that takes two clusters for one at rest, while the older still waits for its majority.
 #[test]
 fn an_older_minority_joins_the_younger_cluster() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Cache, CallOptions};
 use crate::cache::driver::Turn;
-use crate::cache::operation::{CompareAndSet, Increment, Key, WriteCommand, check_table, scope};
+use crate::cache::operation::{CompareAndSet, Increment, Key, WriteCommand, check_table};
 use crate::cache::{Applied, CacheError, Outcome, ReadMode, Record, Term};
 
 /// The result of a comparison.
@@ -53,7 +53,6 @@ impl Cache {
     ///
     /// # Errors
     /// * [`CacheError::Config`] if the cache is a bag.
-    /// * [`CacheError::NeedsUpgrade`] while a node of release 0.1.0 has the cache open.
     /// * Otherwise the same errors as [`Cache::put`]. If the primary fails during the call, the operation is
     ///   not repeated, and [`CacheError::applied`] is [`Applied::Unknown`].
     ///
@@ -254,7 +253,7 @@ impl Cache {
         expected: Option<Record>,
         new: Option<Record>,
     ) -> Result<Swap, CacheError> {
-        let ttl = self.prepare_atomic().await?;
+        let ttl = self.write_ttl()?;
         let swap = CompareAndSet { key: key.clone(), expected, new, ttl };
         let reply =
             self.call(key.partition(self.config()), WriteCommand::CompareAndSet(Box::new(swap))).await?;
@@ -274,19 +273,11 @@ impl Cache {
         range: (i64, i64),
     ) -> Result<i64, CacheError> {
         let partition = self.config().checked_partition(&initial)?;
-        let ttl = self.prepare_atomic().await?;
+        let ttl = self.write_ttl()?;
         let increment = Increment { initial, field, delta, range, ttl };
         match self.call(partition, WriteCommand::Increment(Box::new(increment))).await?.outcome {
             Outcome::Written(bits) => Ok(bits.cast_signed()),
             _ => Err(self.unexpected_response()),
         }
-    }
-
-    /// Ensures that all nodes can read what an atomic operation writes, and returns its time to live.
-    pub(super) async fn prepare_atomic(&self) -> Result<Option<Duration>, CacheError> {
-        if scope::has_stored_form(self.config()) {
-            self.require_new_format("an atomic operation").await?;
-        }
-        self.write_ttl().await
     }
 }

@@ -11,8 +11,8 @@ use crate::cache::driver::{Answer, Started};
 use crate::cache::operation::{Command, Key, ReadCommand};
 use crate::cache::term::EncodedTerm;
 use crate::cache::{
-    Applied, CacheError, Found, Operation, Options, Outcome, PartitionId, PatternError, Record,
-    RecordPattern, Reply, Term, Version,
+    Applied, CacheError, Found, Operation, Options, Outcome, PartitionId, Record, RecordPattern, Reply, Term,
+    Version,
 };
 use crate::runtime::coop;
 
@@ -102,10 +102,7 @@ impl Cache {
             return self.lookup(EncodedTerm::new(&key.key)?).await;
         }
         let partition = key.partition(self.config());
-        let mut found = self.records(self.call(partition, ReadCommand::Get(Box::new(key.clone()))).await?)?;
-        // A node of release 0.1.0 selects by key alone.
-        found.retain(|record| key.is_in_scope(record, self.config()));
-        Ok(found)
+        self.records(self.call(partition, ReadCommand::Get(Box::new(key))).await?)
     }
 
     /// Like [`Self::read_key`], in a cache that is partitioned by key.
@@ -246,10 +243,8 @@ impl Cache {
         let exact = pattern.exact(config.partition_field);
         let partitions = partition.select(config, exact.as_ref())?;
         if let [place] = partitions.as_slice() {
-            return match self.call(*place, operation(pattern)).await {
-                Err(error) if means_no_match(&error) => Ok(Merged::default()),
-                reply => Ok(Merged { answers: vec![reply?], ..Merged::default() }),
-            };
+            let reply = self.call(*place, operation(pattern)).await?;
+            return Ok(Merged { answers: vec![reply], ..Merged::default() });
         }
         let operations = partitions.into_iter().map(|place| (place, operation(pattern.clone()).into()));
         merge_responses(self.call_all(operations.collect()).await)
@@ -343,12 +338,10 @@ pub(super) fn merge_responses(responses: Vec<PartitionResponse>) -> Result<Merge
                 uncounted = true;
                 answers.push(Reply { outcome: Outcome::Removed(at_least), version });
             }
-            Err(error) if means_no_match(&error) => {}
             Err(
                 error @ (CacheError::Stopped
                 | CacheError::ConfigMismatch { .. }
                 | CacheError::Config(_)
-                | CacheError::NeedsUpgrade { .. }
                 | CacheError::Pattern(_)
                 | CacheError::TooLarge { .. }),
             ) => {
@@ -368,12 +361,6 @@ pub(super) fn merge_responses(responses: Vec<PartitionResponse>) -> Result<Merge
         _ => missing.append(&mut refused),
     }
     Ok(Merged { answers, missing, uncounted })
-}
-
-/// Returns `true` for the response of release 0.1.0 to a pattern whose length no record of the partition has.
-/// A pattern that violates the `arity` option is never sent.
-fn means_no_match(error: &CacheError) -> bool {
-    matches!(error, CacheError::Pattern(PatternError::Arity { .. }))
 }
 
 #[cfg(test)]

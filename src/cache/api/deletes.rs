@@ -1,14 +1,12 @@
 //! The delete operations of [`Cache`]: by key, by pattern, and of all records.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::calls::{Merged, complete, merge_responses};
 use super::puts::into_chunks;
-use super::{Cache, CallOptions, Partition};
+use super::{Cache, Partition};
 use crate::cache::operation::{Command, Key, WriteCommand};
-use crate::cache::{
-    CacheError, Found, Operation, PartitionId, Pattern, ReadMode, Record, RecordPattern, Term, WriteOp,
-};
+use crate::cache::{CacheError, Found, Operation, PartitionId, Record, RecordPattern, Term, WriteOp};
 
 impl Cache {
     /// Deletes all records that have the same key and partition value as `record`, and returns their number.
@@ -102,50 +100,19 @@ impl Cache {
         self.delete_in(Key::alone(key.into(), self.config())?).await
     }
 
-    /// Deletes the records of one key. Falls back to patterns if the key has a partition value and a node of release
-    /// 0.1.0 has the cache open.
+    /// Deletes the records of one key.
     async fn delete_in(&self, key: Key) -> Result<u64, CacheError> {
-        let scoped = if key.scope.is_some() { Some(key.clone()) } else { None };
-        match (self.call(key.partition(self.config()), self.delete_command(vec![key])).await, scoped) {
-            (Err(CacheError::NeedsUpgrade { .. }), Some(key)) => Box::pin(self.delete_by_patterns(key)).await,
-            (reply, _) => self.removed(&reply?),
-        }
+        let partition = key.partition(self.config());
+        self.removed(&self.call(partition, self.delete_command(vec![key])).await?)
     }
 
-    /// Returns the write that deletes `keys`. In a cache that is partitioned by key, it is the plain delete by key,
-    /// which every release knows.
+    /// Returns the write that deletes `keys`. In a cache that is partitioned by key, it is the plain delete by key.
     fn delete_command(&self, keys: Vec<Key>) -> Command {
         if self.config().key_field != self.config().partition_field {
             return WriteCommand::Delete(keys).into();
         }
         let keys = keys.into_iter().map(|key| key.key).collect();
         Operation::Write(WriteOp::DeleteKeys(keys)).into()
-    }
-
-    /// Deletes by key and partition value among nodes of release 0.1.0, whose delete by key ignores the
-    /// partition value. A pattern can name both, but matches only records of one length.
-    async fn delete_by_patterns(&self, key: Key) -> Result<u64, CacheError> {
-        let config = self.config();
-        let found = self.with(CallOptions::new().read_mode(ReadMode::Primary)).read_key(key.clone()).await?;
-        let mut responses = Vec::new();
-        for arity in found.iter().map(Record::len).collect::<BTreeSet<_>>() {
-            let pattern = RecordPattern::new((0..arity).map(|index| match &key.scope {
-                Some(scope) if index == config.partition_field => Pattern::Exact(scope.clone()),
-                _ if index == config.key_field => Pattern::Exact(key.key.clone()),
-                _ => Pattern::Any,
-            }))?;
-            let partition = key.partition(config);
-            let delete = Operation::Write(WriteOp::DeleteMatch(pattern));
-            responses.push((partition, self.call(partition, delete).await));
-        }
-        let mut merged = merge_responses(responses)?;
-        match merged.missing.pop() {
-            Some((_, error)) if merged.answers.is_empty() && merged.missing.is_empty() => Err(error),
-            last => {
-                merged.missing.extend(last);
-                self.sum(merged)
-            }
-        }
     }
 
     /// Deletes all records of several keys, and returns their number. The key field must also be the partition
@@ -174,8 +141,7 @@ impl Cache {
     ///
     /// # Errors
     /// Nothing is sent if a key is invalid, or if there are more than `max_batch_records` keys. Later errors
-    /// are those of [`Cache::delete_all`]. If the cache is partitioned by another field than the key, the call
-    /// fails with [`CacheError::NeedsUpgrade`] while a node of release 0.1.0 has it open.
+    /// are those of [`Cache::delete_all`].
     ///
     /// # Cancel safety
     /// This method is not cancel safe: if the future is dropped after its first poll, all, some or none of

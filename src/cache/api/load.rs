@@ -27,20 +27,6 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The error of a caller that has waited for failing loads.
 const GAVE_UP: CacheError = CacheError::Timeout { applied: Applied::No };
 
-/// The result of a loader.
-pub(super) struct Loaded {
-    pub(super) record: Record,
-    /// Set if the record needs the data format that release 0.1.0 cannot read. The text names the feature that needs
-    /// it, for `CacheError::NeedsUpgrade`.
-    pub(super) new_format: Option<&'static str>,
-}
-
-impl From<Record> for Loaded {
-    fn from(record: Record) -> Self {
-        Self { record, new_format: None }
-    }
-}
-
 /// One caller's attempt to get a missing key. Dropping it releases the lease.
 struct Attempt<'a> {
     /// A handle that reads from the primary.
@@ -127,18 +113,14 @@ impl Attempt<'_> {
     }
 
     /// Asks the primary to store a loaded record. Returns the key's record afterwards.
-    async fn store(&self, loaded: &Loaded) -> Result<Option<Record>, CacheError> {
+    async fn store(&self, record: &Record) -> Result<Option<Record>, CacheError> {
         let config = self.cache.config();
-        let record = &loaded.record;
         let partition = self.key.partition(config);
         self.fill(record, None).check(config, partition)?;
         if !self.is_available {
             return Err(CacheError::NotActive { partition });
         }
-        if let Some(feature) = loaded.new_format {
-            self.cache.require_new_format(feature).await?;
-        }
-        let ttl = self.cache.prepare_atomic().await?;
+        let ttl = self.cache.write_ttl()?;
         match self.cache.call(partition, self.fill(record, ttl)).await?.outcome {
             Outcome::Written(_) => Ok(Some(record.clone())),
             Outcome::Records(mut records) => Ok(records.pop()),
@@ -148,7 +130,7 @@ impl Attempt<'_> {
 
     /// Stores a loaded record if possible, and shares the result with the waiting callers. A record that is not stored
     /// goes only to `early`, the callers that had arrived when the load began.
-    async fn finish(&self, loaded: Loaded, early: Audience) -> Result<(Record, LoadEnd), CacheError> {
+    async fn finish(&self, loaded: Record, early: Audience) -> Result<(Record, LoadEnd), CacheError> {
         let late = self.caller.audience();
         let end = match self.store(&loaded).await {
             Ok(Some(record)) => {
@@ -166,8 +148,8 @@ impl Attempt<'_> {
             Err(_) => LoadEnd::Unstorable,
         };
         self.cache.hosted.stats.loads_uncached.add(1);
-        self.caller.share(early, self.key, &loaded.record);
-        Ok((loaded.record, end))
+        self.caller.share(early, self.key, &loaded);
+        Ok((loaded, end))
     }
 }
 
@@ -224,8 +206,7 @@ impl Cache {
     /// # Errors
     /// * The error of this call's `load`.
     /// * [`CacheError::Timeout`] if other callers' loads have failed and none has succeeded in time.
-    /// * The errors of [`Cache::get_key`] that are not [retryable](CacheError::is_retryable), and
-    ///   [`CacheError::NeedsUpgrade`] beside a node of release 0.1.0.
+    /// * The errors of [`Cache::get_key`] that are not [retryable](CacheError::is_retryable).
     /// * The errors of [`Cache::compare_and_set`] for an invalid record, or one with another key.
     ///
     /// # Cancel safety
@@ -260,15 +241,10 @@ impl Cache {
 
     /// Implements `get_or_load` for a validated key: reads the key, and on a miss waits for another caller's result, or
     /// runs `load` and stores its record.
-    pub(super) async fn get_or_load_in<L, E, F>(
-        &self,
-        key: Key,
-        load: impl FnOnce() -> F,
-    ) -> Result<Record, E>
+    pub(super) async fn get_or_load_in<E, F>(&self, key: Key, load: impl FnOnce() -> F) -> Result<Record, E>
     where
-        L: Into<Loaded>,
         E: From<CacheError>,
-        F: Future<Output = Result<L, E>>,
+        F: Future<Output = Result<Record, E>>,
     {
         check_table(self.config())?;
         let is_available = match self.get_in(key.clone()).await.map(|mut found| found.pop()) {
@@ -310,7 +286,7 @@ impl Cache {
                 tokio::time::sleep(backoff).await;
             }
             let early = caller.audience();
-            let loaded = load().await?.into();
+            let loaded = load().await?;
             let finished = attempt.finish(loaded, early).await;
             Ok::<_, E>(finished?)
         };

@@ -18,9 +18,8 @@ use crate::cache::operation::log::{
     Appended, Listing, LogCommand, LogResult, Mark, changed_logs, forked_logs, head_identity, is_forked,
 };
 use crate::cache::operation::{Outcome, ReadCommand, WriteCommand};
-use crate::cache::{Applied, CacheError, Options, PartitionId, Reply, Version};
+use crate::cache::{CacheError, Options, PartitionId, Reply, Version};
 use crate::types::Peer;
-use crate::wire::capabilities::Capability;
 
 impl Cache {
     /// Runs a command on a log, and decodes its result.
@@ -31,38 +30,22 @@ impl Cache {
         command: &LogCommand,
         deadline: Duration,
     ) -> LogResult<T> {
-        if !self.hosted.has_new_format() {
-            self.until_deadline(deadline)?.require_new_format("history").await?;
-        }
         let cache = self.until_deadline(deadline)?;
         let partition = command.partition(self.config());
-        let is_edit = command.is_edit();
-        let check = || if is_edit { self.require_edits(partition) } else { Ok(()) };
-        check()?;
-        let answer = cache.call_and_wait(partition, WriteCommand::Log(Box::new(command.clone())).into());
-        match answer.await {
-            // The primary may have refused an edit because of a node that does not support edits, and that this node
-            // did not know at the first check.
-            Err(error) if error.applied() == Applied::No => check().and(Err(error)),
-            answer => self.log_result(answer?),
-        }
+        let write = WriteCommand::Log(Box::new(command.clone())).into();
+        self.log_result(cache.call_and_wait(partition, write).await?)
     }
 
     /// Like [`Cache::call_log`] for an append, but with a callback, so that the caller needs no task. The first
     /// argument of `then` is the answer to pass to [`Cache::end_append`], or `None` if nothing was sent because the
-    /// cache is closed, has invalid options or has yet to switch its data format. The second is `true` if the append
-    /// did not complete immediately.
+    /// cache is closed or has invalid options. The second is `true` if the append did not complete immediately.
     pub(crate) fn begin_append(
         &self,
         command: LogCommand,
         deadline: Duration,
         then: impl FnOnce(Option<Answer>, bool) + Send + 'static,
     ) {
-        let options = self.check_open().and_then(|()| self.options());
-        let options = match options {
-            Ok(options) if self.hosted.has_new_format() => options,
-            Ok(_) | Err(_) => return then(None, false),
-        };
+        let Ok(options) = self.check_open().and_then(|()| self.options()) else { return then(None, false) };
         let partition = command.partition(self.config());
         let options = Options { deadline, ..options };
         let write = WriteCommand::Log(Box::new(command)).into();
@@ -101,19 +84,9 @@ impl Cache {
         }
     }
 
-    /// Returns the nodes that have the cache open and do not support edits, because they run release 0.1.1.
-    pub(crate) fn lacking_edits(&self, partition: PartitionId) -> Vec<Peer> {
-        self.hosted.inspect(partition, |node| node.support(Capability::HistoryEdits).lacking)
-    }
-
-    /// Fails with `NeedsUpgrade` if a node that has the cache open does not support edits.
-    fn require_edits(&self, partition: PartitionId) -> Result<(), CacheError> {
-        let lacking = self.lacking_edits(partition);
-        if lacking.is_empty() {
-            return Ok(());
-        }
-        let nodes = lacking.into_iter().map(|peer| peer.node).collect();
-        Err(CacheError::NeedsUpgrade { feature: "removing messages (history-edits)".into(), nodes })
+    /// Returns the nodes that have the cache open and do not support edits. There are none.
+    pub(crate) fn lacking_edits(&self, _: PartitionId) -> Vec<Peer> {
+        Vec::new()
     }
 
     /// Returns the payloads of `log` that this node stores as an owner.

@@ -6,7 +6,6 @@
 mod atomic;
 mod calls;
 mod deletes;
-mod format;
 pub(crate) mod keyvalue;
 mod load;
 #[cfg(feature = "history")]

@@ -40,9 +40,8 @@ impl Cache {
     /// ```
     pub async fn put(&self, record: Record) -> Result<(), CacheError> {
         let partition = self.config().checked_partition(&record)?;
-        let record = record.with_deadline(self.write_deadline().await?);
-        let mut record =
-            if self.uses_stored_form().await? { scope::store_form(record, self.config()) } else { record };
+        let record = record.with_deadline(self.write_deadline()?);
+        let mut record = scope::store_form(record, self.config());
         // The record is kept until the write is answered, and only its encoding is needed, so free its decoded fields.
         record.pack();
         self.call_and_wait(partition, Operation::Write(WriteOp::Put(vec![record])).into()).await.map(drop)
@@ -88,14 +87,13 @@ impl Cache {
             return Err(self.too_many("the number of records in the batch"));
         }
         let options = coop::spend_on_error(self.check_open().and_then(|()| self.options())).await?;
-        let convert = self.uses_stored_form().await?;
-        let deadline = self.write_deadline().await?;
+        let deadline = self.write_deadline()?;
         let mut refused = Vec::new();
         let mut groups: BTreeMap<PartitionId, Vec<Record>> = BTreeMap::new();
         for (index, record) in (0..).zip(records) {
             match config.checked_partition(&record) {
                 Ok(partition) => {
-                    let record = if convert { scope::store_form(record, config) } else { record };
+                    let record = scope::store_form(record, config);
                     groups.entry(partition).or_default().push(record.with_deadline(deadline));
                 }
                 Err(error) => refused.push((index, error)),

@@ -231,7 +231,6 @@ impl Cache {
     ///
     /// # Errors
     /// * [`CacheError::Partial`], with the count of the others, if some partitions fail.
-    /// * [`CacheError::NeedsUpgrade`] while a node of release 0.1.0 has the cache open.
     /// * Otherwise the same errors as [`Cache::get`].
     ///
     /// # Cancel safety

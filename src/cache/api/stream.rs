@@ -27,8 +27,7 @@ type Fetch = Pin<Box<dyn Future<Output = Result<(Vec<Row>, Option<Position>), Ca
 ///
 /// # Errors
 /// The stream ends after an invalid pattern or a page that could not be read. It yields the errors of
-/// [`Cache::get`] then, or [`CacheError::NeedsUpgrade`] while a node of release 0.1.0 has the cache open. It
-/// continues after an entry that could not be deserialized.
+/// [`Cache::get`] then. It continues after an entry that could not be deserialized.
 ///
 /// # Examples
 /// ```

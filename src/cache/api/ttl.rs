@@ -10,9 +10,6 @@ use crate::cache::operation::scope::Key;
 use crate::cache::operation::{Touch, WriteCommand};
 use crate::cache::{CacheError, Outcome, Record, Term};
 
-/// The name of the feature in [`CacheError::NeedsUpgrade`].
-const FEATURE: &str = "a time to live";
-
 /// The remaining life of a key. Returned by [`Cache::ttl`] and [`KeyValue::ttl`](super::KeyValue::ttl).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
@@ -38,7 +35,6 @@ impl Cache {
     ///
     /// # Errors
     /// * [`CacheError::Config`] unless `ttl` is between 1 ms and 100 years.
-    /// * [`CacheError::NeedsUpgrade`] while a node of release 0.1.0 has the cache open.
     /// * The errors of [`Cache::put`].
     ///
     /// # Cancel safety
@@ -106,7 +102,6 @@ impl Cache {
     /// Has the primary give the records of `key` a new time to live. Returns `false` if the key has no records.
     async fn touch_key(&self, key: Key, ttl: Option<Duration>) -> Result<bool, CacheError> {
         check_ttl(ttl)?;
-        self.require_new_format(FEATURE).await?;
         let partition = key.partition(self.config());
         match self.call(partition, WriteCommand::Touch(Box::new(Touch { key, ttl }))).await?.outcome {
             Outcome::Written(count) => Ok(count > 0),
@@ -148,19 +143,15 @@ impl Cache {
         records.iter().map(|record| record.deadline().map_or(TimeToLive::Unlimited, remaining)).max()
     }
 
-    /// Returns the validated time to live of this handle's writes. If there is one, first switches the cache to the
-    /// data format that can store deadlines, which fails while a node of release 0.1.0 has the cache open.
-    pub(super) async fn write_ttl(&self) -> Result<Option<Duration>, CacheError> {
+    /// Returns the validated time to live of this handle's writes.
+    pub(super) fn write_ttl(&self) -> Result<Option<Duration>, CacheError> {
         let ttl = self.options.resolve_ttl(self.config());
         check_ttl(ttl)?;
-        if ttl.is_some() {
-            self.require_new_format(FEATURE).await?;
-        }
         Ok(ttl)
     }
 
     /// Returns the deadline of a put that begins now.
-    pub(super) async fn write_deadline(&self) -> Result<Option<Duration>, CacheError> {
-        Ok(self.write_ttl().await?.map(|ttl| self.driver.now().saturating_add(ttl)))
+    pub(super) fn write_deadline(&self) -> Result<Option<Duration>, CacheError> {
+        Ok(self.write_ttl()?.map(|ttl| self.driver.now().saturating_add(ttl)))
     }
 }

@@ -100,14 +100,14 @@ impl Table {
 ///
 /// **A restart** uses the most advanced complete copy of a former or future owner, or starts empty. That copy may lack
 /// the latest writes and deletes, so `DataLoss` is emitted either way. The node that begins the restart asks the peers
-/// that it is connected to, except those of release 0.1.3 or older. It waits until the chosen one, too, reaches the
-/// Raft leader and none of the owners. A node with a copy cannot finish a drain while the partition stalls.
+/// that it is connected to. It waits until the chosen one, too, reaches the Raft leader and none of the owners.
+/// A node with a copy cannot finish a drain while the partition stalls.
 ///
 /// A copy that returns after the restart is discarded, because its records would contradict the reads and atomic
 /// operations since then. So reconnect the absent nodes before you call `accept_loss`. A former owner that still runs
 /// serves stale reads, and accepts writes that will be lost, until a peer tells it of the restart. A node that has been
 /// cut off from the voters therefore delays its operations when a peer connects, until it has that peer's decisions, or
-/// for half of `operation_timeout` at most. A node of release 0.1.3 or older learns of a restart only from the leader.
+/// for half of `operation_timeout` at most.
 ///
 /// An atomic operation waits until the partition's earlier writes are committed, so a partition executes one per round
 /// trip.

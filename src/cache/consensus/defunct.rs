@@ -53,11 +53,9 @@ pub(crate) struct Defunct {
 /// One member's knowledge of ended peers and of a defunct group.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
-    /// The peers known to have ended, or `None` while some member may be unable to replace a group.
+    /// The peers known to have ended, or `None` while this node has had no link to some member of the view. No group is
+    /// replaced then.
     ended: Option<VecSet<Peer>>,
-    /// The members that run a release which cannot decode a [`Defunct`] notice. While there is one, a group that
-    /// still has a voter is not replaced. `None` until every member has announced its capabilities.
-    outdated: Option<Vec<NodeId>>,
     /// The notice with the highest index. It outlasts its group, for the members that were cut off during the
     /// replacement.
     notice: Option<Defunct>,
@@ -124,11 +122,6 @@ impl Evidence {
             self.earlier.pop_first();
         }
     }
-
-    /// Returns true if every member is known to understand [`Defunct`] notices.
-    fn is_upgraded(&self) -> bool {
-        self.outdated.as_ref().is_some_and(Vec::is_empty)
-    }
 }
 
 // Getters.
@@ -149,7 +142,7 @@ impl Consensus {
         is_reported || self.members.iter().any(is_later_incarnation)
     }
 
-    /// Returns true if all voters have ended. Release 0.1.1 replaces such a group too, without a notice.
+    /// Returns true if all voters have ended.
     fn has_no_voter(&self, group: &Group) -> bool {
         self.evidence.ended.is_some() && group.voters().all(|voter| self.has_ended(&voter.peer))
     }
@@ -195,8 +188,7 @@ impl Consensus {
     pub(super) fn may_found_with(&self, founders: &[Member]) -> bool {
         let is_complete =
             self.missing_members(founders).is_empty() || self.rules.breaks(Mutation::AbsentMemberIgnored);
-        let is_supported = |group: &Group| self.evidence.is_upgraded() || self.has_no_voter(group);
-        is_complete && self.established().is_none_or(is_supported)
+        is_complete && (self.established().is_none() || self.evidence.ended.is_some())
     }
 
     /// Returns the error for a request that needs a decision, while the group cannot decide.
@@ -253,16 +245,12 @@ impl Consensus {
                 missing.insert(peer.node.clone());
             }
         }
-        let needs_notice = own.is_some_and(|group| !self.has_no_voter(group));
-        let outdated = self.evidence.outdated.as_deref().unwrap_or_default();
         let got = founders.len();
         let need = self.expected;
         if !missing.is_empty() {
             ("waits for these nodes to return or restart".into(), missing.into_iter().collect())
         } else if got < need {
             (format!("only {got} of the {need} expected nodes are connected to replace it"), Vec::new())
-        } else if needs_notice && !outdated.is_empty() {
-            ("cannot be replaced until these nodes run a newer release".into(), outdated.to_vec())
         } else {
             ("is being replaced".into(), Vec::new())
         }
@@ -271,11 +259,10 @@ impl Consensus {
 
 // Inputs.
 impl Consensus {
-    /// Sets the peers that are known to have ended, and the members that lack the capability for notices. `None`
-    /// for `ended` keeps any group from being replaced. It takes effect with the next input.
-    pub(crate) fn set_evidence(&mut self, ended: Option<VecSet<Peer>>, outdated: Option<Vec<NodeId>>) {
+    /// Sets the peers that are known to have ended. `None` keeps any group from being replaced. It takes effect with the
+    /// next input.
+    pub(crate) fn set_ended(&mut self, ended: Option<VecSet<Peer>>) {
         self.evidence.ended = ended;
-        self.evidence.outdated = outdated;
     }
 
     /// Handles a peer's notice. An invalid one is ignored.
@@ -325,7 +312,7 @@ impl Consensus {
         // the log, those voters never elect a leader.
         let is_stuck = self.evidence.leaderless_ticks >= LEADERLESS_TICKS
             && !self.rules.breaks(Mutation::LeaderAwaitedForever);
-        if (is_lost || is_stuck) && self.evidence.is_upgraded() {
+        if (is_lost || is_stuck) && self.evidence.ended.is_some() {
             let index = group.applied();
             let members = self.remaining_members(group);
             self.adopt_notice(Defunct { group: group.id.clone(), index, members }, now);

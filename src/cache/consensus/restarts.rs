@@ -2,7 +2,7 @@
 //!
 //! A restart is the only change of a config in which no former owner takes part, so nothing else fences those owners.
 //! The log reaches them only from the leader, and only once they are in its view, which one silent node can delay.
-//! Every member therefore passes on the restarts that it knows, to each peer with the capability `cluster-ages`.
+//! Every member therefore passes on the restarts that it knows to each peer.
 //!
 //! A node ignores a sender in another group, unless that sender has reported a successor of the node's own group. So
 //! the notices of [`defunct`](super::defunct) groups go first.

@@ -179,7 +179,7 @@ impl CacheHub {
                     %group,
                     lost,
                     "history messages from the losing side of a network split are lost: they were trimmed, expired \
-                     or evicted before the merge, or a node of release 0.1.1 takes part"
+                     or evicted before the merge"
                 );
             }
         }

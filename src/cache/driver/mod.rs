@@ -32,14 +32,12 @@ use crate::cache::node::codec::compression;
 use crate::cache::{CacheConfig, CacheError};
 use crate::config::{at_most, input};
 use crate::driver::extension::{Extension, HandOver, HealthCheck};
-use crate::driver::introduction::Introduction;
 use crate::driver::readiness::Reason;
 use crate::driver::session::Session;
 use crate::driver::{Driver, random_seed};
 use crate::runtime::sync::{Mutex, RwLock};
 use crate::transport::{Frame, Lane};
 use crate::types::{Peer, VecMap};
-use crate::wire::capabilities::Capabilities;
 use crate::wire::{self, CacheHead, WireError};
 
 pub use events::CacheEvents;
@@ -253,7 +251,7 @@ impl Caches {
 
 impl Extension for Caches {
     fn peer_up(&self, driver: &Arc<Driver>, session: &Arc<Session>) {
-        let link = Arc::<Outbound>::default();
+        let link = Arc::new(Outbound::new(session.zone().cloned()));
         let sender = link.clone();
         session.spawn(driver, "cache sender", move |driver, session| {
             let sender = sender.clone();
@@ -268,19 +266,6 @@ impl Extension for Caches {
         }
         for hosted in &caches {
             hosted.peer_up(driver, &session.peer, &link);
-        }
-    }
-
-    fn capabilities_learned(&self, driver: &Arc<Driver>, session: &Arc<Session>, learned: Capabilities) {
-        // Under the lock, so that a cache that is being opened either reads the capabilities or is in `caches`.
-        let registry = self.registry.lock();
-        let Some(link) = registry.links.get(&session.peer) else { return };
-        let learned = Introduction { capabilities: learned, zone: session.zone().cloned() };
-        link.set_introduction(learned.clone());
-        let caches = self.all();
-        drop(registry);
-        for hosted in &caches {
-            hosted.capabilities_learned(driver, &session.peer, &learned);
         }
     }
 
@@ -377,6 +362,3 @@ impl Extension for Caches {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -11,7 +11,6 @@
 //! peer, so a late one would arrive in the next session with the same incarnation.
 
 use std::collections::VecDeque;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
@@ -20,14 +19,13 @@ use tokio::sync::Notify;
 use super::MAX_CACHES;
 use crate::cache::node::codec::body::BodyWriter;
 use crate::cache::node::{Message, codec};
+use crate::config::Zone;
 use crate::driver::Driver;
-use crate::driver::introduction::Introduction;
 use crate::driver::session::Session;
 use crate::runtime::bounded_yield::BoundedYield;
 use crate::runtime::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
-use crate::wire::capabilities::Capability;
 use crate::wire::{self, CacheHead};
 
 /// A frame accepts no more messages once it has reached this size.
@@ -66,8 +64,8 @@ struct Queue {
 /// The queues to one peer in one session, one for each lane that caches use.
 #[derive(Default)]
 pub(super) struct Outbound {
-    /// The peer's capabilities and zone, once it has reported them, for the caches that are opened later.
-    introduction: OnceLock<Introduction>,
+    /// The peer's zone, which each cache learns with the link.
+    zone: Option<Zone>,
     control: Mutex<Queue>,
     bulk: Mutex<Queue>,
     /// True once the session has ended. A lane's flag stays locked while a flush passes its frames to the transport, so
@@ -95,12 +93,12 @@ impl Queue {
 }
 
 impl Outbound {
-    pub(super) fn introduction(&self) -> Option<&Introduction> {
-        self.introduction.get()
+    pub(super) fn new(zone: Option<Zone>) -> Self {
+        Self { zone, ..Self::default() }
     }
 
-    pub(super) fn set_introduction(&self, learned: Introduction) {
-        self.introduction.get_or_init(|| learned);
+    pub(super) fn zone(&self) -> Option<&Zone> {
+        self.zone.as_ref()
     }
 
     /// Returns the queue of a lane. Caches do not use the data lane.
@@ -332,10 +330,7 @@ impl Outbound {
     fn next_frame(&self, lane: Lane, batch: &mut VecDeque<QueuedFrame>) -> Option<Frame> {
         let QueuedFrame { head, body, payload_len } = batch.pop_front()?;
         self.queued_bytes.fetch_sub(payload_len, Ordering::Relaxed);
-        let expands =
-            self.introduction().is_some_and(|theirs| theirs.capabilities.has(Capability::ConfigDigests));
-        let body = if expands { body.finish_compressed() } else { body.finish() };
-        Some(Frame::new(lane, head, body))
+        Some(Frame::new(lane, head, body.finish_compressed()))
     }
 }
 

@@ -92,7 +92,7 @@ counters! {
     /// Messages of a history that this node has appended again after a network split.
     messages_reappended,
     /// Messages of a history that this node could not append again after a network split: they were trimmed,
-    /// expired or evicted first, or a node of release 0.1.1 took part. Some may never have been acknowledged.
+    /// expired or evicted first. Some may never have been acknowledged.
     messages_lost,
     /// Loads on this node whose result `get_or_load` returned without storing it: the key was invalidated
     /// meanwhile, the record did not fit, or the partition was unavailable.

@@ -326,8 +326,8 @@ pub enum CacheError {
     #[error("{0}; nothing was changed")]
     #[serde(skip)]
     Config(#[from] ConfigError),
-    /// The call needs a feature that some nodes of the cache lack, because they run an older release. It can
-    /// succeed once the upgrade is complete.
+    /// The call needs a feature that some nodes of the cache lack. No call returns this error at present, because
+    /// every node that can join the cluster has all features of the cache.
     #[error(
         "{feature} needs a newer release on {}; nothing was changed",
         nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")

@@ -16,9 +16,8 @@ use super::peers::Peers;
 use crate::majority::Shortfall;
 use crate::ring::key_hash;
 use crate::types::{Peer, VecMap, VecSet};
-use crate::wire::capabilities::Capability;
 
-/// One participant's report. It is sent on each link, and again when it changes. Needs the capability `CacheSplits`.
+/// One participant's report. It is sent on each link, and again when it changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Briefing {
     /// The hash of the participants.
@@ -87,8 +86,8 @@ impl Briefings {
         briefing.members != self.own.members
     }
 
-    /// Updates the hash of the participants. Returns `true` if every participant that sends briefings has reported the
-    /// same hash, so that the participants may become the voters.
+    /// Updates the hash of the participants. Returns `true` if every participant has reported the same hash, so
+    /// that the participants may become the voters.
     pub(super) fn compare(&mut self, live: &VecSet<Peer>, peers: &Peers, me: &Peer) -> bool {
         let members = key_hash(&postcard::to_allocvec(live).unwrap_or_default());
         if self.own.members != members {
@@ -99,9 +98,7 @@ impl Briefings {
         self.received.retain(|peer, _| peers.can_answer(peer));
         self.is_due = true;
         let confirms = |peer: &Peer| {
-            peer == me
-                || self.received.get(peer).is_some_and(|theirs| theirs.members == members)
-                || peers.has(peer, Capability::CacheSplits) == Some(false)
+            peer == me || self.received.get(peer).is_some_and(|theirs| theirs.members == members)
         };
         live.iter().all(confirms) && peers.unknown().next().is_none()
     }

@@ -8,8 +8,6 @@
 //!         ◀─ Tell(asked, time) ──     time - received <= its offset <= time - asked
 //! ```
 //!
-//! This module also strips those of a record's marks (`term::record`) that the receiver's release cannot read.
-//!
 //! # Invariants
 //! * The sender uses the lower bound of the offset, reduced by [`DRIFT_DIVISOR`] as it ages. A record thus
 //!   never expires later on the receiver than on the sender, and earlier by at most the delay of one `Tell` plus that
@@ -21,7 +19,6 @@
 //!   queue, and the end of the link discards it.
 //! * The expiry of a forwarded write is translated likewise, but with a bound of any age: the write is only sent again
 //!   if it expires early.
-//! * A peer without the capability `CacheExpiry` is never asked, so it never receives a deadline.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -29,16 +26,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::message::CacheMessage;
-use super::peers::Peers;
 use super::tagged::{Message, Output};
 use crate::cache::operation::{Command, Operation, Outcome, Reply, WriteCommand, WriteOp};
 use crate::cache::replica::ReplicaMessage;
 use crate::cache::store::Entry;
-use crate::cache::term::{Marks, Record};
+use crate::cache::term::Record;
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
 use crate::types::{Peer, VecMap};
-use crate::wire::capabilities::Capability;
 
 /// Two clocks are assumed to drift apart by at most the elapsed time divided by this (200 ppm).
 const DRIFT_DIVISOR: i64 = 5_000;
@@ -178,16 +173,6 @@ fn for_each_record(message: &mut Message, visit: &mut impl FnMut(&mut Record)) {
     }
 }
 
-/// Removes the marks of a record that the node `to` cannot read.
-fn remove_unreadable_marks(record: &mut Record, to: &Peer, peers: &Peers) {
-    let marks = record.marks();
-    if marks != Marks::default() {
-        let reads = |capability| peers.has(to, capability) == Some(true);
-        let counters = if reads(Capability::CacheSplits) { marks.counters() } else { 0 };
-        record.set_marks(Marks::new(marks.is_loaded() && reads(Capability::CacheLoads), counters));
-    }
-}
-
 impl Clocks {
     /// Returns `None` if the peer's clock is not tracked. Otherwise returns the duration of the last exchange of
     /// readings, which is `None` until the peer has answered.
@@ -205,19 +190,13 @@ impl Clocks {
         self.by_peer.remove(peer);
     }
 
-    /// Adapts the message at the end of `outputs` to its receiver: translates its deadlines, and removes the marks that
-    /// the receiver cannot read. Takes the message out of `outputs` if it must wait for a clock reading.
-    pub(super) fn adapt_last_message(
-        &mut self,
-        outputs: &mut VecDeque<Output>,
-        peers: &Peers,
-        now: Duration,
-    ) {
+    /// Translates the deadlines of the message at the end of `outputs` to its receiver's clock. Takes the message out of
+    /// `outputs` if it must wait for a clock reading.
+    pub(super) fn adapt_last_message(&mut self, outputs: &mut VecDeque<Output>, now: Duration) {
         let Some(Output::Send { to, message, .. }) = outputs.back_mut() else { return };
         let mut first_deadline = None;
         for_each_record(message, &mut |record| {
             first_deadline = earliest(first_deadline, record.deadline());
-            remove_unreadable_marks(record, to, peers);
         });
         let has_deadline = first_deadline.is_some();
         // The handshake is unordered, and must also reach a peer that is never asked.
@@ -253,27 +232,20 @@ impl Clocks {
         } else if let Some(Output::Send { lane, message, .. }) = outputs.pop_back() {
             clock.held.push((lane, message));
         }
-        self.ask(&to, outputs, peers, now);
+        self.ask(&to, outputs, now);
     }
 
     /// Asks a tracked peer for its time, unless a recent reading suffices or a request is outstanding.
-    pub(super) fn ask(&mut self, peer: &Peer, outputs: &mut VecDeque<Output>, peers: &Peers, now: Duration) {
+    pub(super) fn ask(&mut self, peer: &Peer, outputs: &mut VecDeque<Output>, now: Duration) {
         let Some(clock) = self.by_peer.get_mut(peer) else { return };
         let needed = clock.holds(true) || clock.offset(now, REFRESH_AFTER).is_none();
         if !needed || clock.asked.is_some() {
             return;
         }
-        match peers.has(peer, Capability::CacheExpiry) {
-            Some(true) => {
-                let asked = micros(now);
-                clock.asked = Some(asked);
-                let message = Message::Clock(ClockMessage::Ask { asked });
-                outputs.push_back(Output::Send { to: peer.clone(), lane: Lane::Control, message });
-            }
-            // The peer's release knows no deadlines, so it is about to be excluded from the cache.
-            Some(false) => clock.held.clear(),
-            None => {}
-        }
+        let asked = micros(now);
+        clock.asked = Some(asked);
+        let message = Message::Clock(ClockMessage::Ask { asked });
+        outputs.push_back(Output::Send { to: peer.clone(), lane: Lane::Control, message });
     }
 
     /// Records the peer's reading `time`, and returns the messages that have waited for it. Returns `None` unless it
@@ -302,6 +274,7 @@ impl Clocks {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cache::term::Marks;
 
     const fn secs(secs: u64) -> Duration {
         Duration::from_secs(secs)

@@ -7,11 +7,8 @@ use crate::cache::operation::Reply;
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{CacheEvent, OwnerState};
 use crate::cache::version::Epoch;
-use crate::transport::Lane;
 use crate::types::Peer;
 use crate::types::sort::sort;
-
-use super::message::CacheMessage;
 
 /// The subset of a cache's partitions that one [`CacheNode`](super::CacheNode) manages: those whose number
 /// modulo `of` equals `index`. All nodes must use the same number of shards.
@@ -48,23 +45,12 @@ impl Shard {
     }
 }
 
-/// An action for the driver. Effects must be executed in the order in which they are polled.
+/// An action for the driver, other than sending a message. Effects must be executed in the order in which they are polled.
 #[derive(Clone, Debug, PartialEq)]
 pub enum CacheEffect {
-    /// Send a message. The driver must preserve the order of messages to one peer on one lane, and may pack
-    /// several into a frame (see [`codec`](super::codec)).
-    Send {
-        /// The destination.
-        to: Peer,
-        /// The transport lane to use.
-        lane: Lane,
-        /// The message to encode and send.
-        message: CacheMessage,
-    },
-    /// An operation has finished. Emitted exactly once for each
-    /// [`CacheNode::operate`](super::CacheNode::operate) that was not cancelled.
+    /// An operation has finished. Emitted exactly once for each operation that was not cancelled.
     Done {
-        /// The ticket that was passed to `operate`.
+        /// The ticket with which the operation was started.
         ticket: u64,
         /// The result for the caller.
         result: Result<Reply, CacheError>,

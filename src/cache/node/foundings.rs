@@ -16,8 +16,6 @@
 //!   cluster. Nodes that join adopt it. A node that has only been alone has none.
 //! * **Only a majority strides.** A minority would outrank its own majority too. After [`MEETING_TIMEOUT`] it joins the
 //!   younger cluster instead, so that its majority later wins against both.
-//! * A peer without the capability `ClusterAges` is never held back. It joins the two clusters by itself, so the others
-//!   do not wait either.
 
 use std::time::Duration;
 
@@ -26,7 +24,6 @@ use serde::{Deserialize, Serialize};
 use super::peers::{Hello, Peers};
 use crate::cache::replica::{EpochRank, Overtaking};
 use crate::types::{Incarnation, NodeId, Peer, VecMap, VecSet};
-use crate::wire::capabilities::Capability;
 
 /// How long two clusters stay apart if the older cannot stride with all partitions. It allows for a crash meanwhile.
 const MEETING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,7 +53,7 @@ impl Cluster {
     }
 }
 
-/// One node's report. It is sent on each link, and again when its cluster changes. Needs the capability `ClusterAges`.
+/// One node's report. It is sent on each link, and again when its cluster changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Founding {
     cluster: Cluster,
@@ -204,9 +201,7 @@ impl Foundings {
             self.deadline = Some(now.saturating_add(MEETING_TIMEOUT));
         }
         let is_overdue = self.deadline.take_if(|deadline| *deadline <= now).is_some();
-        let is_bridged = self.own.is_overtaking()
-            && self.exchanges.keys().any(|peer| peers.has(peer, Capability::ClusterAges) == Some(false));
-        if ranks.lowest > self.own.target || (is_overdue && has_majority) || is_bridged {
+        if ranks.lowest > self.own.target || (is_overdue && has_majority) {
             self.own.passed = self.own.target;
         }
         if is_overdue && self.own.is_overtaking() {
@@ -255,7 +250,7 @@ impl Foundings {
     }
 
     /// Returns the reports that are due, and counts them as sent.
-    pub(super) fn poll_reports(&mut self, peers: &Peers, ranks: Ranks) -> Vec<(Peer, Founding)> {
+    pub(super) fn poll_reports(&mut self, ranks: Ranks) -> Vec<(Peer, Founding)> {
         // A node that has just joined knows no config yet.
         let inherited = self.adopted.as_ref().map_or(EpochRank::LOWEST, |report| report.highest);
         let highest = ranks.highest.max(inherited).capped();
@@ -263,7 +258,7 @@ impl Foundings {
         // A peer has an exchange once it has greeted this node, so it has the cache open.
         for (peer, exchange) in &mut self.exchanges {
             let is_told = exchange.sent.as_ref().is_some_and(|sent| sent.cluster == self.own);
-            if !is_told && peers.has(peer, Capability::ClusterAges) == Some(true) {
+            if !is_told {
                 let report = Founding { cluster: self.own.clone(), highest };
                 exchange.sent = Some(report.clone());
                 due.push((peer.clone(), report));
@@ -273,15 +268,10 @@ impl Foundings {
     }
 
     /// Releases the greetings of the peers that belong to no other cluster. The reports must have been sent.
-    pub(super) fn admit(&mut self, peers: &Peers) {
+    pub(super) fn admit(&mut self) {
         for (peer, exchange) in self.exchanges.iter_mut().filter(|(_, exchange)| !exchange.is_admitted) {
-            exchange.is_admitted = match peers.has(peer, Capability::ClusterAges) {
-                Some(true) => {
-                    exchange.received.as_ref().is_some_and(|theirs| !self.own.is_rival_of(&theirs.cluster))
-                }
-                Some(false) => true,
-                None => false,
-            };
+            exchange.is_admitted =
+                exchange.received.as_ref().is_some_and(|theirs| !self.own.is_rival_of(&theirs.cluster));
             if exchange.is_admitted {
                 let held = std::mem::take(&mut exchange.held);
                 self.released.extend(held.into_iter().map(|hello| (peer.clone(), hello)));

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::cache::config::CacheConfig;
 use crate::cache::operation::{
-    Key, LeaseAction, LeaseStatus, LoadEnd, Outcome, ReadCommand, WriteCommand, WriteOp, scope,
+    Key, LeaseAction, LeaseRequest, LeaseStatus, LoadEnd, Outcome, ReadCommand, WriteCommand, WriteOp, scope,
 };
 use crate::cache::partition::PartitionId;
 use crate::cache::pattern::{Pattern, RecordPattern};
@@ -128,14 +128,8 @@ impl Loads {
         outcome: &mut Outcome,
         now: Duration,
     ) {
-        let (key, holder, action) = match read {
-            ReadCommand::Lease(request) => (&request.key, request.holder, request.action),
-            ReadCommand::Acquire { key, holder } => (&**key, *holder, LeaseAction::Acquire),
-            ReadCommand::Release { key, holder } => {
-                (&**key, *holder, LeaseAction::Release(LoadEnd::Ordinary))
-            }
-            _ => return,
-        };
+        let ReadCommand::Lease(request) = read else { return };
+        let LeaseRequest { ref key, holder, action } = **request;
         if matches!(outcome, Outcome::Records(records) if !records.is_empty()) {
             return;
         }
@@ -146,12 +140,8 @@ impl Loads {
             None => return,
         };
         load.handle(holder, action, now);
-        match read {
-            ReadCommand::Lease(_) if action == LeaseAction::Acquire => {
-                *outcome = load.status(holder, now).to_outcome();
-            }
-            ReadCommand::Acquire { .. } if load.is_held_by(holder) => *outcome = Outcome::Written(1),
-            _ => {}
+        if action == LeaseAction::Acquire {
+            *outcome = load.status(holder, now).to_outcome();
         }
         self.bytes += load.bytes();
         self.by_expiry.insert((load.expires, id));

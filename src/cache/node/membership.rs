@@ -31,7 +31,6 @@ use crate::majority::{
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
 use crate::types::{Peer, VecMap, VecSet};
-use crate::wire::capabilities::Capability;
 
 /// If a participant goes missing within this time after the hold for a returning peer has ended, the hold starts again:
 /// the missing node may have been a primary that had yet to merge that peer's writes. The transports detect a crash
@@ -50,6 +49,17 @@ fn lowest_rank(replicas: &Replicas) -> EpochRank {
     replicas.iter().map(|replica| replica.effective_rank().unwrap_or_default()).min().unwrap_or_default()
 }
 
+/// Returns the way in which the participants take part in changing the voters.
+fn voting(settings: &Settings) -> Voting {
+    if settings.rules.breaks(Mutation::VoterDroppedAlone) {
+        return Voting::Silent;
+    }
+    if settings.rules.breaks(Mutation::VotersStandStill) {
+        return Voting::Nominations;
+    }
+    Voting::Ballots
+}
+
 /// The other parts of the shard, which [`Membership`] borrows for an input that may send messages.
 #[derive(Debug)]
 pub(super) struct MembershipContext<'a> {
@@ -57,6 +67,12 @@ pub(super) struct MembershipContext<'a> {
     pub(super) replicas: &'a Replicas,
     pub(super) outbox: &'a mut Outbox,
     pub(super) now: Duration,
+}
+
+impl MembershipContext<'_> {
+    fn send(&mut self, to: &Peer, message: Message) {
+        self.outbox.send(to.clone(), Lane::Control, message);
+    }
 }
 
 /// The values that [`Membership::refresh`] has changed.
@@ -85,8 +101,6 @@ pub(super) struct Membership {
     changed_at: Duration,
     /// The cached result of [`Peers::outvoted`], which every operation checks.
     outvoted: Option<CacheError>,
-    /// False under a driver that cannot report the peers' capabilities.
-    learns_capabilities: bool,
 }
 
 // Getters.
@@ -105,7 +119,6 @@ impl Membership {
             participants: Participants::default(),
             changed_at: Duration::ZERO,
             outvoted: None,
-            learns_capabilities: true,
         }
     }
 
@@ -142,10 +155,6 @@ impl Membership {
     #[inline]
     pub(super) fn outvoted(&self) -> Option<&CacheError> {
         self.outvoted.as_ref()
-    }
-
-    pub(super) fn learns_capabilities(&self) -> bool {
-        self.learns_capabilities
     }
 
     /// Returns `true` if a former participant may still be running, and the loss policy has not given it up.
@@ -217,17 +226,6 @@ impl Membership {
         let others = self.peers.participants().filter(|peer| **peer != settings.me);
         !self.scope_side.disputed || self.briefings.all_miss(others, absent)
     }
-
-    /// Returns the way in which `peer` takes part in changing the voters.
-    fn voting(&self, peer: &Peer, settings: &Settings) -> Voting {
-        if !self.learns_capabilities || settings.rules.breaks(Mutation::VoterDroppedAlone) {
-            return Voting::Silent;
-        }
-        if settings.rules.breaks(Mutation::VotersStandStill) {
-            return Voting::Nominations;
-        }
-        Voting::of(self.peers.capabilities(peer))
-    }
 }
 
 // Inputs.
@@ -257,11 +255,6 @@ impl Membership {
         }
     }
 
-    /// Records that the driver will never report the peers' capabilities.
-    pub(super) fn expect_no_capabilities(&mut self) {
-        self.learns_capabilities = false;
-    }
-
     /// Records the scope's view and side. Returns `true` if either has changed.
     pub(super) fn handle_view(&mut self, members: &[Peer], settled: bool, side: Side) -> bool {
         let has_new_view = self.peers.handle_view(members, settled);
@@ -274,7 +267,7 @@ impl Membership {
     pub(super) fn hold_hello(&mut self, from: &Peer, hello: &Hello, settings: &Settings) -> bool {
         let can_merge =
             !settings.is_strong() && !hello.terms.is_strong() && hello.shards == settings.shard.of;
-        if !can_merge || !self.learns_capabilities || !self.peers.is_linked(from) {
+        if !can_merge || !self.peers.is_linked(from) {
             return false;
         }
         self.foundings.handle_hello(from, hello)
@@ -449,10 +442,10 @@ impl Membership {
         if self.stable.is_agreed() && self.participants.side.shortfall_in_cache_or_scope.is_none() {
             self.foundings.handle_agreement(&self.participants.live);
         }
-        for (peer, report) in self.foundings.poll_reports(&self.peers, ranks) {
-            self.send(&peer, Message::Founding(Box::new(report)), ctx);
+        for (peer, report) in self.foundings.poll_reports(ranks) {
+            ctx.send(&peer, Message::Founding(Box::new(report)));
         }
-        self.foundings.admit(&self.peers);
+        self.foundings.admit();
     }
 
     /// Gives the `live` participants to the stable view and the waivers, and tells the peers of the result.
@@ -466,7 +459,7 @@ impl Membership {
         let settings = ctx.settings;
         let seen = Observation {
             view: self.peers.view().clone(),
-            members: live.iter().map(|peer| (peer.clone(), self.voting(peer, settings))).collect(),
+            members: live.iter().map(|peer| (peer.clone(), voting(settings))).collect(),
             draining: self.peers.draining_participants(),
             is_agreed: is_confirmed && !self.scope_side.disputed,
             joined_in_dispute: self.scope_side.joined_in_dispute,
@@ -497,27 +490,22 @@ impl Membership {
         now: Duration,
     ) -> Participants {
         let peers = &self.peers;
-        let reports_losses = peers.support(Capability::CacheHeals).is_unanimous();
+        // A member that has had no link may hold a replica.
+        let has_reached_all = peers.has_reached_all();
         let zones = peers.zones(&live);
-        // A node whose label has yet to arrive would pass for a zone of its own, and could replace the wrong owner.
-        let awaits_zone = !zones.is_empty()
-            && peers.support(Capability::Zones).unknown.iter().any(|peer| live.contains(peer));
         Participants {
             up: peers.up().cloned().collect(),
             draining: peers.draining_participants(),
             live,
             zones,
-            complete: peers.is_complete() && !awaits_zone,
+            complete: peers.is_complete(),
             confirmed,
-            continues_after_loss: settings.config.continues_after_loss() && reports_losses,
-            continues_on_drain: settings.config.continues_on_drain() && reports_losses,
-            all_support_splits: peers.support(Capability::CacheSplits).lacking.is_empty(),
-            all_take_long_strides: peers.support(Capability::VoterTerms).lacking.is_empty(),
+            continues_after_loss: settings.config.continues_after_loss() && has_reached_all,
+            continues_on_drain: settings.config.continues_on_drain() && has_reached_all,
+            all_support_splits: true,
+            all_take_long_strides: true,
             #[cfg(feature = "consensus")]
-            unsearchable: match self.learns_capabilities() {
-                true => peers.support(Capability::ClusterAges).lacking,
-                false => peers.participants().chain(peers.up()).cloned().collect(),
-            },
+            unsearchable: Vec::new(),
             departed: self.compute_departed(settings, now),
             side: self.compute_side(settings),
         }
@@ -573,15 +561,13 @@ impl Membership {
 
 // Messages to the peers.
 impl Membership {
-    /// Sends the departures to the peers of `audience` that are up and know the message. Of the peers that are gone,
+    /// Sends the departures to the peers of `audience` that are up. Of the peers that are gone,
     /// the message names at least the owners of partitions and the voters of the consensus group.
     pub(super) fn share_departures(&mut self, audience: &Audience, ctx: &mut MembershipContext<'_>) {
-        let reads_departures = |peer: &&Peer| self.peers.has(peer, Capability::CacheHeals) == Some(true);
-        let addressed: Vec<&Peer> = match audience {
-            Audience::All => self.peers.up().collect(),
-            Audience::Only(peers) => peers.iter().filter(|peer| self.peers.is_up(peer)).collect(),
+        let receivers: Vec<Peer> = match audience {
+            Audience::All => self.peers.up().cloned().collect(),
+            Audience::Only(peers) => peers.iter().filter(|peer| self.peers.is_up(peer)).cloned().collect(),
         };
-        let receivers: Vec<Peer> = addressed.into_iter().filter(reads_departures).cloned().collect();
         if receivers.is_empty() {
             return;
         }
@@ -599,13 +585,13 @@ impl Membership {
         }
     }
 
-    /// Sends `to` the list of departed nodes, with this node's ballot if its release reads ballots. The configs go
-    /// first if the message may change its voters.
+    /// Sends `to` the list of departed nodes, with this node's ballot. The configs go first if the message may change
+    /// its voters.
     fn send_departures(&mut self, to: &Peer, mut departures: Departures, ctx: &mut MembershipContext<'_>) {
         if ctx.settings.rules.breaks(Mutation::GoodbyesWithheld) {
             departures.ended.clear();
         }
-        let reads_ballots = self.voting(to, ctx.settings) == Voting::Ballots;
+        let reads_ballots = voting(ctx.settings) == Voting::Ballots;
         if self.must_tell_configs(reads_ballots, &departures, ctx.settings) {
             self.tell_configs(to, ctx);
         }
@@ -613,9 +599,9 @@ impl Membership {
             // The ballot has the voters.
             departures.stable.clear();
             let ballot = self.stable.ballot(ctx.now);
-            self.send(to, Message::Ballot(Box::new(BallotMessage { departures, ballot })), ctx);
+            ctx.send(to, Message::Ballot(Box::new(BallotMessage { departures, ballot })));
         } else if departures != Departures::default() {
-            self.send(to, Message::Departures(Box::new(departures)), ctx);
+            ctx.send(to, Message::Departures(Box::new(departures)));
         }
     }
 
@@ -641,14 +627,14 @@ impl Membership {
             if let Some((config, effective)) = ctx.replicas.get(index).and_then(Replica::decided_config) {
                 let partition = ctx.replicas.partition_at(index);
                 let message = ReplicaMessage::Known { config: config.clone(), effective };
-                self.send(peer, CacheMessage::Replica { partition, session, message }.into(), ctx);
+                ctx.send(peer, CacheMessage::Replica { partition, session, message }.into());
             }
         }
     }
 
     pub(super) fn send_digests(&mut self, ctx: &mut MembershipContext<'_>) {
         for (peer, digest) in self.told_configs.poll_digests(&self.peers, ctx.replicas, ctx.now) {
-            self.send(&peer, Message::ConfigDigest(digest), ctx);
+            ctx.send(&peer, Message::ConfigDigest(digest));
         }
     }
 
@@ -663,11 +649,8 @@ impl Membership {
         // config only once that is effective, that is, once it may commit writes.
         let require_majority = ctx.settings.config.require_majority;
         let may_begin = !(require_majority && ctx.replicas.iter().any(Replica::awaits_effect));
-        let lacks_briefing = |peer: &&Peer| {
-            !self.briefings.has_sent_current(peer)
-                && self.participants.live.contains(*peer)
-                && self.peers.has(peer, Capability::CacheSplits) == Some(true)
-        };
+        let lacks_briefing =
+            |peer: &&Peer| !self.briefings.has_sent_current(peer) && self.participants.live.contains(*peer);
         let receivers: Vec<Peer> = self.peers.up().filter(lacks_briefing).cloned().collect();
         for peer in &receivers {
             let is_first = !self.briefings.has_sent_any(peer);
@@ -679,11 +662,7 @@ impl Membership {
                 self.tell_configs(peer, ctx);
             }
             let briefing = self.briefings.issue(peer);
-            self.send(peer, Message::Briefing(Box::new(briefing)), ctx);
+            ctx.send(peer, Message::Briefing(Box::new(briefing)));
         }
-    }
-
-    fn send(&self, to: &Peer, message: Message, ctx: &mut MembershipContext<'_>) {
-        ctx.outbox.send(to.clone(), Lane::Control, message, &self.peers);
     }
 }

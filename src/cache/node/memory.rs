@@ -31,7 +31,6 @@ use crate::cache::partition::PartitionId;
 use crate::cache::replica::OwnerState;
 use crate::transport::Lane;
 use crate::types::Peer;
-use crate::wire::capabilities::Capability;
 
 /// How long a shard stays under pressure after an eviction, and waits for a requested one.
 const PRESSURE: Duration = Duration::from_secs(1);
@@ -42,11 +41,11 @@ const MIN_FRACTION: f64 = 1.0 / 64.0;
 /// The most bytes that one eviction takes from a partition, which bounds the time under the shard's lock.
 const MAX_EVICTION_BYTES: u64 = 4 << 20;
 
-/// A backup's request to its primary to evict records of about `bytes`. With 0 bytes, the primary's answer
-/// that it has skipped them all. A primary that knows [`Shrink`] gets that instead.
+/// A primary's answer to a [`Shrink`] for which it has skipped all records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Evict {
     pub(crate) partition: PartitionId,
+    /// Always 0. Release 0.1.5 takes any other number for a request to evict.
     pub(crate) bytes: u64,
 }
 
@@ -54,7 +53,7 @@ impl Evict {
     pub(super) const TAG: u8 = 81;
 }
 
-/// A backup's request to its primary to evict all but this many records. Needs the capability `CacheShrinks`.
+/// A backup's request to its primary to evict all but this many records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Shrink {
     partition: PartitionId,
@@ -66,21 +65,18 @@ impl Shrink {
 
     /// Converts the request to the number of bytes that the local replica must evict. Returns `None` if the replica is
     /// small enough already; the backup then has yet to apply the removals.
-    pub(super) fn to_eviction(&self, shared: &Shared) -> Option<Evict> {
+    fn excess_bytes(&self, shared: &Shared) -> Option<u64> {
         let store = shared.replicas.of(self.partition)?.store();
         let count = store.len().saturating_sub(self.records);
         let mean = store.mean_record_bytes()?;
         if count == 0 {
             return None;
         }
-        Some(Evict { partition: self.partition, bytes: bytes_for(count, mean) })
+        Some(bytes_for(count, mean))
     }
 }
 
 /// A backup's request to its primary to evict the records of a history that `level` selects.
-///
-/// Release 0.1.4 sends it too, with a level in its own [`Order`]. It does not know the current order, so it gets a
-/// [`Shrink`] instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Trim {
     partition: PartitionId,
@@ -89,23 +85,9 @@ pub(crate) struct Trim {
 
 impl Trim {
     pub(super) const TAG: u8 = 85;
-    const CAPABILITY: Capability = Capability::HistoryRanks;
 }
 
-/// Asks the `primary` of the replica at `index` to evict `count` records, in the best form that it knows.
-fn ask_to_shrink(primary: Peer, index: usize, count: u64, shared: &mut Shared) -> Option<()> {
-    let partition = shared.replicas.partition_at(index);
-    let store = shared.replicas.get(index)?.store();
-    let message = if shared.peers().has(&primary, Capability::CacheShrinks) == Some(true) {
-        Message::Shrink(Shrink { partition, records: store.len().saturating_sub(count) })
-    } else {
-        Message::Evict(Evict { partition, bytes: bytes_for(count, store.mean_record_bytes()?) })
-    };
-    shared.send(primary, Lane::Control, message);
-    Some(())
-}
-
-/// Returns the bytes to ask of a primary, which rounds up, so that it evicts `count` records of `mean` bytes.
+/// Returns the bytes for which a primary, which rounds up, evicts `count` records of `mean` bytes.
 fn bytes_for(count: u64, mean: u64) -> u64 {
     count.saturating_mul(mean).saturating_sub(mean / 2)
 }
@@ -176,7 +158,7 @@ fn can_evict(primary: &Peer, replica: &Replica, shared: &Shared) -> bool {
     if *primary == shared.settings.me {
         return replica.serving().is_some();
     }
-    shared.peers().is_up(primary) && shared.peers().has(primary, Capability::CacheEviction) == Some(true)
+    shared.peers().is_up(primary)
 }
 
 /// Returns `true` if this node serves the replica at `index`, and `backup` may ask it to evict.
@@ -306,7 +288,9 @@ impl Memory {
         account.requested =
             Some(Requested { bytes: count * mean, removals: store.removals(), margin: 0, until });
         if primary != shared.settings.me {
-            ask_to_shrink(primary, index, count, shared)?;
+            let partition = shared.replicas.partition_at(index);
+            let shrink = Shrink { partition, records: store.len().saturating_sub(count) };
+            shared.send(primary, Lane::Control, Message::Shrink(shrink));
         } else if !self.evict_from(index, Level::ALL, Order::of(&shared.settings.config), bytes, now, shared)
         {
             self.withdraw_request(index);
@@ -377,12 +361,10 @@ impl Memory {
             if !self.evict_from(index, level, order, MAX_EVICTION_BYTES, now, shared) {
                 self.withdraw_request(index);
             }
-        } else if shared.peers().has(&primary, Trim::CAPABILITY) == Some(true) {
+        } else {
             let partition = shared.replicas.partition_at(index);
             let trim = Trim { partition, level: WireLevel::new(level, order) };
             shared.send(primary, Lane::Control, Message::Trim(trim));
-        } else {
-            ask_to_shrink(primary, index, count, shared)?;
         }
         Some(())
     }
@@ -411,33 +393,40 @@ impl Memory {
         }
     }
 
-    /// Handles a backup's request, or the primary's answer that it has skipped all records. Returns `false` if the
-    /// message is ignored.
+    /// Handles the primary's answer that it has skipped all records.
     pub(super) fn handle_evict(
         &mut self,
-        from: &Peer,
-        request: &Evict,
+        answer: &Evict,
         now: Duration,
         shared: &mut Shared,
         uses: &mut UseReports,
-    ) -> bool {
-        let Some(index) = shared.replicas.index_of(request.partition) else { return false };
-        if request.bytes == 0 {
-            self.withdraw_request(index);
-            self.account(index, now, shared, uses);
-            return true;
-        }
+    ) {
+        let Some(index) = shared.replicas.index_of(answer.partition) else { return };
+        self.withdraw_request(index);
+        self.account(index, now, shared, uses);
+    }
+
+    /// Handles a backup's request, and answers it if the policy has skipped all records.
+    pub(super) fn handle_shrink(
+        &mut self,
+        from: &Peer,
+        request: &Shrink,
+        now: Duration,
+        shared: &mut Shared,
+    ) {
+        let Some(index) = shared.replicas.index_of(request.partition) else { return };
+        let Some(bytes) = request.excess_bytes(shared) else { return };
         if !evicts_for(from, index, shared) {
-            return false;
+            return;
         }
         self.begin_pressure(now, shared);
         let order = Order::of(&shared.settings.config);
         let has_evicted =
-            self.evict_from(index, Level::ALL, order, request.bytes.min(MAX_EVICTION_BYTES), now, shared);
+            self.evict_from(index, Level::ALL, order, bytes.min(MAX_EVICTION_BYTES), now, shared);
         if !has_evicted && shared.peers().is_up(from) {
-            shared.send(from.clone(), Lane::Control, Message::Evict(Evict { bytes: 0, ..*request }));
+            let answer = Evict { partition: request.partition, bytes: 0 };
+            shared.send(from.clone(), Lane::Control, Message::Evict(answer));
         }
-        true
     }
 
     /// Deletes the least valuable keys of a partition that this node serves. No caller waits for the result.
@@ -497,7 +486,6 @@ mod tests {
     use super::*;
     use crate::cache::{CacheConfig, Operation, Options, ReadMode, Record};
     use crate::tests::golden::peer;
-    use crate::wire::capabilities::Capabilities;
 
     const NOW: Duration = Duration::ZERO;
 
@@ -514,13 +502,12 @@ mod tests {
     }
 
     /// Returns the two owners of a partition with 300 records, the primary first.
-    fn owners(name: &str, capabilities: Capabilities) -> [CacheNode; 2] {
+    fn owners(name: &str) -> [CacheNode; 2] {
         let peers = [peer("a"), peer("b")];
         let config = Arc::new(CacheConfig::new(name).partitions(1).max_memory(Some(16 << 20)));
         let mut nodes = peers.clone().map(|me| CacheNode::new(me, config.clone(), Shard::ALL, 1, NOW));
         for (node, other) in nodes.iter_mut().zip(peers.iter().rev()) {
-            node.handle_peer_up(other, NOW);
-            node.handle_capabilities(other, capabilities, NOW);
+            node.handle_peer_up(other, None, NOW);
             node.handle_view(&peers, true, NOW);
         }
         exchange(&mut nodes);
@@ -557,70 +544,49 @@ mod tests {
     // Catches: a backup's request that adds to the primary's own eviction, and a floor that is measured in other bytes.
     #[test]
     fn owners_that_shrink_together_keep_the_floor() {
-        let [primary, backup] = shrink(owners("c", Capabilities::current()), 0);
+        let [primary, backup] = shrink(owners("c"), 0);
         assert!((199..=201).contains(&primary) && backup == primary, "{primary} and {backup}");
     }
 
     #[test]
-    fn a_primary_of_any_release_trims_a_history_for_its_backup() {
-        for first_lacking in [63, Trim::CAPABILITY as u32, Capability::CacheShrinks as u32] {
-            let bits = (1_u64 << first_lacking) - 1;
-            let mut nodes =
-                owners(&CacheKind::Logs.cache_name(""), Capabilities::decode(&bits.to_le_bytes()));
-            let bytes = nodes[1].shared.replicas.get(0).unwrap().store().record_heap_bytes();
-            let mut histogram = Histogram::default();
-            nodes[1].survey_logs(&mut histogram, NOW);
-            assert!(nodes[1].trim_logs(histogram.level(bytes / 3, 0).unwrap(), NOW));
-            exchange(&mut nodes);
-            let [primary, backup] = lens(&nodes);
-            // Bytes are converted to records by estimates of their sizes.
-            assert!((195..=205).contains(&primary) && backup == primary, "{primary} and {backup}");
-        }
-    }
-
-    /// Lets the backup of a history ask for a third of its records to go, and returns its messages.
-    fn requests(backup: &mut CacheNode) -> Vec<Message> {
-        let bytes = backup.shared.replicas.get(0).unwrap().store().record_heap_bytes();
+    fn a_primary_trims_a_history_for_its_backup() {
+        let mut nodes = owners(&CacheKind::Logs.cache_name(""));
+        let bytes = nodes[1].shared.replicas.get(0).unwrap().store().record_heap_bytes();
         let mut histogram = Histogram::default();
-        backup.survey_logs(&mut histogram, NOW);
-        assert!(backup.trim_logs(histogram.level(bytes / 3, 0).unwrap(), NOW));
-        let outputs = std::iter::from_fn(|| backup.poll_output());
-        outputs
-            .filter_map(|output| if let Output::Send { message, .. } = output { Some(message) } else { None })
-            .collect()
-    }
-
-    // Catches: a level in the current order that goes to a primary of release 0.1.4, where it would select nothing.
-    #[test]
-    fn only_a_primary_that_knows_the_current_order_gets_a_level() {
-        let mut nodes = owners(&CacheKind::Logs.cache_name(""), Capabilities::current());
-        assert!(matches!(requests(&mut nodes[1])[..], [Message::Trim(_)]));
-        let released = Capabilities::decode(&[191, 222, 255, 127]);
-        let mut nodes = owners(&CacheKind::Logs.cache_name(""), released);
-        assert!(matches!(requests(&mut nodes[1])[..], [Message::Shrink(Shrink { records: 195..=205, .. })]));
+        nodes[1].survey_logs(&mut histogram, NOW);
+        assert!(nodes[1].trim_logs(histogram.level(bytes / 3, 0).unwrap(), NOW));
+        exchange(&mut nodes);
+        let [primary, backup] = lens(&nodes);
+        // Bytes are converted to records by estimates of their sizes.
+        assert!((195..=205).contains(&primary) && backup == primary, "{primary} and {backup}");
     }
 
     /// The wire format. Changing it breaks compatibility between releases.
     #[test]
     fn golden_bytes_of_a_trim() {
-        let current = Order::Current { reserve_bits: 14 };
-        for (order, golden) in [(Order::BySize, &[85, 3, 0, 100][..]), (current, &[85, 3, 128, 224, 1, 100])]
-        {
-            let level = WireLevel::new(Level::ALL, order);
-            assert_eq!((level.level(), level.order()), (Level::ALL, order));
-            let trim = Message::Trim(Trim { partition: PartitionId::new(3), level });
-            assert_eq!(crate::tests::golden::cache::encode(&trim), golden);
-            assert_eq!(crate::tests::golden::cache::decode(golden), trim);
-        }
+        let order = Order::Current { reserve_bits: 14 };
+        let golden = [85, 3, 128, 224, 1, 100];
+        let level = WireLevel::new(Level::ALL, order);
+        assert_eq!((level.level(), level.order()), (Level::ALL, order));
+        let trim = Message::Trim(Trim { partition: PartitionId::new(3), level });
+        assert_eq!(crate::tests::golden::cache::encode(&trim), golden);
+        assert_eq!(crate::tests::golden::cache::decode(&golden), trim);
     }
 
     #[test]
-    fn a_primary_of_any_release_evicts_for_its_backup() {
-        let mut earlier = Capabilities::current().encode().to_vec();
-        earlier[Capability::CacheShrinks as usize / 8] &= !(1 << (Capability::CacheShrinks as usize % 8));
-        for capabilities in [Capabilities::current(), Capabilities::decode(&earlier)] {
-            let [primary, _] = shrink(owners("c", capabilities), 1);
-            assert!((199..=201).contains(&primary), "{primary}");
-        }
+    fn a_primary_evicts_for_its_backup() {
+        let [primary, _] = shrink(owners("c"), 1);
+        assert!((199..=201).contains(&primary), "{primary}");
+    }
+
+    // Catches: a backup that keeps counting on an eviction which its primary has declined.
+    #[test]
+    fn an_answer_of_zero_bytes_withdraws_the_request() {
+        let [primary, mut backup] = owners("c");
+        backup.evict(0.5, 0, NOW);
+        assert!(backup.memory.accounts[0].requested.is_some());
+        let answer = Evict { partition: PartitionId::new(0), bytes: 0 };
+        backup.receive(primary.me(), Message::Evict(answer), NOW);
+        assert!(backup.memory.accounts[0].requested.is_none());
     }
 }

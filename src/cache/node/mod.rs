@@ -70,7 +70,7 @@ use super::config::{CacheConfig, ReadMode, WriteMode};
 use super::error::CacheError;
 use super::kind::CacheKind;
 use super::operation::log::eviction::{Histogram, Level};
-use super::operation::{Command, Options, ReadCommand, Reply, scope};
+use super::operation::{Command, Operation, Options, ReadCommand, ReadOp, Reply, scope};
 use super::partition::PartitionId;
 use super::replica::{Budget, CacheEvent, Coverage, OwnerState, ReplicaEffect, ReplicaMessage, Rules};
 use super::store::Store;
@@ -81,7 +81,6 @@ use crate::majority::{Audience, Ballot, Departures, Side};
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
-use crate::wire::capabilities::Capabilities;
 
 mod any_replica;
 mod briefings;
@@ -89,7 +88,6 @@ mod calls;
 mod clocks;
 pub mod codec;
 mod commands;
-mod compat;
 mod deferred;
 mod effect;
 mod expiry;
@@ -123,6 +121,8 @@ pub use codec::CodecError;
 pub use effect::{CacheEffect, PartitionStatus, Readiness, Shard};
 pub(crate) use loads::LOAD_LEASE;
 pub use message::{CacheMessage, ForwardOptions};
+#[cfg(feature = "testing")]
+pub(crate) use peers::marked;
 pub(crate) use status::Availability;
 pub(crate) use tagged::{BallotMessage, Message, Output, PurgedMessage};
 
@@ -130,8 +130,8 @@ use any_replica::Replica;
 use calls::Calls;
 use commands::ForwardCommand;
 use expiry::Expiry;
-use memory::{Evict, Memory};
-use peers::{Hello, HelloOutcome, PeerUpdate};
+use memory::Memory;
+use peers::{Hello, PeerUpdate};
 use quorum::ReadResponse;
 use serve::Server;
 use settings::Settings;
@@ -157,7 +157,7 @@ pub struct CacheNode {
 // Getters.
 impl CacheNode {
     /// Creates a shard without any peers. Follow up with [`handle_view`](Self::handle_view), and with
-    /// [`handle_peer_up`](Self::handle_peer_up) for each link that is already up.
+    /// `handle_peer_up` for each link that is already up.
     ///
     /// `config` must be valid. `seed` determines the retry jitter; equal seeds and inputs produce equal runs.
     /// If the cache is reopened within one incarnation of the node, `now` must be later than at the previous
@@ -252,7 +252,7 @@ impl CacheNode {
     }
 
     /// Answers a read immediately, if the read mode and the session allow the local replica to do so, and the
-    /// read needs neither a lease nor upgraded peers.
+    /// read is a lookup or a basic operation.
     ///
     /// Returns `None` if the read has to go through [`CacheNode::execute_command`].
     pub(crate) fn try_command(
@@ -341,14 +341,14 @@ impl CacheNode {
         }
     }
 
-    /// Handles a link to `peer` coming up. The driver also calls this for every link that is already up when
-    /// the cache is opened.
-    pub fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {
+    /// Handles a link to `peer`, which is in `zone`, coming up. The driver also calls this for every link that is
+    /// already up when the cache is opened.
+    pub(crate) fn handle_peer_up(&mut self, peer: &Peer, zone: Option<&Zone>, now: Duration) {
         let shared = &mut self.shared;
         if self.closed || *peer == shared.settings.me {
             return;
         }
-        if let Some(hello) = shared.membership.peers_mut().handle_up(peer, &shared.settings.config) {
+        if let Some(hello) = shared.membership.peers_mut().handle_up(peer, zone, &shared.settings.config) {
             shared.send(peer.clone(), Lane::Control, hello);
             StrongDispatch::new(shared, now).handle_link_up(peer);
             // The scope may count the peer before its `Hello` arrives.
@@ -357,27 +357,15 @@ impl CacheNode {
                 self.refresh_if_stale(now);
                 self.shared.notify_replicas(now);
             }
+            // The peer may be about to join, or be a member that has had no link.
+            self.shared.membership.refresh_soon(now);
         }
         self.run_to_quiescence(now);
     }
 
-    /// Records the zone of this node before its first view, or that of a peer just before its capabilities.
-    pub(crate) fn set_zone(&mut self, peer: &Peer, zone: Option<&Zone>) {
-        self.shared.membership.peers_mut().set_zone(peer, zone.cloned());
-    }
-
-    /// Handles the capabilities of a peer whose link is up. They may arrive before or after its `Hello`.
-    pub(crate) fn handle_capabilities(&mut self, peer: &Peer, capabilities: Capabilities, now: Duration) {
-        if self.closed || !self.shared.membership.peers_mut().handle_capabilities(peer, capabilities) {
-            return;
-        }
-        self.reconsider_release(peer, now);
-        self.shared.outbox.ask_for_clock(peer, self.shared.membership.peers(), now);
-        self.share_departures(&Audience::only(peer), now);
-        self.strong(now).handle_capabilities();
-        self.shared.membership.refresh_soon(now);
-        self.retry_calls_and_notify();
-        self.run_to_quiescence(now);
+    /// Records the zone of this node, before its first view.
+    pub(crate) fn set_zone(&mut self, zone: Option<&Zone>) {
+        self.shared.membership.peers_mut().set_zone(zone);
     }
 
     /// Handles the link to `peer` going down. All messages in flight in either direction count as lost.
@@ -438,14 +426,14 @@ impl CacheNode {
                 }
             }
             Message::ConfigDigest(digest) => self.shared.membership.handle_digest(from, digest),
-            Message::Clock(clock) => {
-                self.shared.outbox.handle_clock(from, clock, self.shared.membership.peers(), now)
+            Message::Clock(clock) => self.shared.outbox.handle_clock(from, clock, now),
+            Message::Evict(answer) => {
+                self.memory.handle_evict(&answer, now, &mut self.shared, &mut self.uses);
+                self.run_to_quiescence(now);
             }
-            Message::Evict(request) => self.handle_evict(from, &request, now),
             Message::Shrink(request) => {
-                if let Some(request) = request.to_eviction(&self.shared) {
-                    self.handle_evict(from, &request, now);
-                }
+                self.memory.handle_shrink(from, &request, now, &mut self.shared);
+                self.run_to_quiescence(now);
             }
             Message::Trim(request) => {
                 self.memory.handle_trim(from, &request, now, &mut self.shared);
@@ -461,7 +449,7 @@ impl CacheNode {
         }
     }
 
-    /// The part of [`CacheNode::receive`] for the messages that release 0.1.0 knows.
+    /// The part of [`CacheNode::receive`] for a [`CacheMessage`].
     #[inline(always)]
     fn handle_base(&mut self, from: &Peer, message: CacheMessage, now: Duration) {
         if *from == self.shared.settings.me {
@@ -471,7 +459,8 @@ impl CacheNode {
             CacheMessage::Hello { terms, shards, life: opening, draining, heard } => {
                 let hello = Hello { terms, shards, opening, draining, heard };
                 if self.shared.membership.hold_hello(from, &hello, &self.shared.settings) {
-                    self.handle_held_hello(from, hello, now);
+                    self.shared.membership.peers_mut().handle_held_hello(from);
+                    self.shared.membership.refresh_soon(now);
                 } else {
                     self.handle_hello(from, hello, now);
                 }
@@ -549,13 +538,6 @@ impl CacheNode {
         }
     }
 
-    /// Handles a backup's request to evict records, or a primary's answer that it evicts none.
-    fn handle_evict(&mut self, from: &Peer, request: &Evict, now: Duration) {
-        if self.memory.handle_evict(from, request, now, &mut self.shared, &mut self.uses) {
-            self.run_to_quiescence(now);
-        }
-    }
-
     /// Handles a `Forward` that the driver dropped because the send queue to `to` was full.
     pub fn not_sent(&mut self, to: &Peer, request: u64, now: Duration) {
         self.calls.not_sent(to, request, now, &mut self.shared);
@@ -598,55 +580,11 @@ impl CacheNode {
 
 // Passing a change among the peers on to all parts.
 impl CacheNode {
-    /// Handles a `Hello`, which may also switch the data format.
-    fn handle_hello(&mut self, from: &Peer, mut hello: Hello, now: Duration) {
-        let config = &self.shared.settings.config;
-        let peers = self.shared.membership.peers_mut();
-        let screening = peers.screen_hello(from, &mut hello, config);
-        if screening.asks_for_switch() {
-            if peers.must_refuse_switch(screening) {
-                let update = peers.refuse_switch(from, hello, config);
-                return self.apply_peer_update(from, update, now);
-            }
-            self.switch_format(now);
-        }
-        let peers = self.shared.membership.peers_mut();
-        match peers.handle_screened_hello(from, hello, screening, &self.shared.settings.config) {
-            HelloOutcome::Deferred => {}
-            HelloOutcome::Greet(greeting) => self.shared.send(from.clone(), Lane::Control, greeting),
-            HelloOutcome::Handled(update) => {
-                self.apply_peer_update(from, update, now);
-                self.exclude_if_too_old(from, now);
-            }
-        }
-    }
-
-    /// Handles the arrival of a `Hello` that is held back. Its data format counts at once, or a node of release 0.1.0
-    /// that greets later could get in first.
-    fn handle_held_hello(&mut self, from: &Peer, mut hello: Hello, now: Duration) {
-        let peers = self.shared.membership.peers_mut();
-        peers.handle_held_hello(from);
-        let screening = peers.screen_hello(from, &mut hello, &self.shared.settings.config);
-        if screening.asks_for_switch() && !peers.must_refuse_switch(screening) {
-            self.switch_format(now);
-        }
-        self.shared.membership.refresh_soon(now);
-    }
-
-    /// Handles a peer's deferred `Hello`, and excludes the peer if its release cannot read the data format.
-    fn reconsider_release(&mut self, peer: &Peer, now: Duration) {
-        match self.shared.membership.peers_mut().take_deferred_hello(peer) {
-            Some(hello) => self.handle_hello(peer, hello, now),
-            None => self.exclude_if_too_old(peer, now),
-        }
-    }
-
-    /// Treats `peer` as having conflicting options if its release cannot read this shard's data format.
-    fn exclude_if_too_old(&mut self, peer: &Peer, now: Duration) {
-        let peers = self.shared.membership.peers_mut();
-        if let Some(update) = peers.check_release(peer, &self.shared.settings.config) {
-            self.apply_peer_update(peer, update, now);
-        }
+    /// Handles a `Hello` that is not held back.
+    fn handle_hello(&mut self, from: &Peer, hello: Hello, now: Duration) {
+        let update =
+            self.shared.membership.peers_mut().handle_hello(from, hello, &self.shared.settings.config);
+        self.apply_peer_update(from, update, now);
     }
 
     /// Acts on a change of a peer's handshake state.
@@ -689,7 +627,7 @@ impl CacheNode {
         shared.membership.handle_peer_up(peer, now);
         // Forwarded writes expire on the peer's clock, except those of a `Strong` cache. So do a history's records.
         if !shared.settings.is_strong() {
-            shared.outbox.track_clock(peer, shared.membership.peers(), now);
+            shared.outbox.track_clock(peer, now);
         }
         self.share_departures(&Audience::only(peer), now);
         self.strong(now).handle_peer_up(peer);
@@ -818,9 +756,7 @@ impl CacheNode {
                     }
                 }
                 ReplicaEffect::SendPurged { to, keys } => {
-                    if let Some(session) = self.shared.peers().session_up(&to)
-                        && self.shared.peers().has(&to, PurgedMessage::CAPABILITY) == Some(true)
-                    {
+                    if let Some(session) = self.shared.peers().session_up(&to) {
                         let partition = self.shared.replicas.partition_at(index);
                         let message = Box::new(PurgedMessage { partition, session, keys });
                         self.shared.send(to, Lane::Bulk, Message::Purged(message));
@@ -979,22 +915,6 @@ impl CacheNode {
         }
     }
 
-    /// Switches to the data format that release 0.1.0 cannot read, tells the peers, and excludes the old ones.
-    pub(crate) fn switch_format(&mut self, now: Duration) {
-        let shared = &mut self.shared;
-        if self.closed || shared.peers().has_new_format() {
-            return;
-        }
-        for (peer, hello) in shared.membership.peers_mut().switch_format(&shared.settings.config) {
-            shared.send(peer, Lane::Control, hello);
-        }
-        for peer in shared.peers().known() {
-            self.reconsider_release(&peer, now);
-        }
-        self.shared.outbox.mark_changed();
-        self.run_to_quiescence(now);
-    }
-
     /// Starts handing over all partitions. The node keeps serving meanwhile; see [`CacheNode::is_drained`].
     pub fn drain(&mut self, now: Duration) {
         let shared = &mut self.shared;
@@ -1065,5 +985,38 @@ impl CacheNode {
     /// Returns the next output. Call it until it returns `None` after every input and command.
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         self.shared.outbox.pop()
+    }
+}
+
+// The entry points through which `tests/footprint` counts the allocations of a read.
+impl CacheNode {
+    /// Starts a basic operation on one partition. Its result follows as [`CacheEffect::Done`] with `ticket`.
+    pub fn operate(
+        &mut self,
+        ticket: u64,
+        partition: PartitionId,
+        operation: Operation,
+        options: Options,
+        now: Duration,
+    ) {
+        self.execute_command(ticket, partition, operation.into(), options, now);
+    }
+
+    /// Answers a basic read immediately, if the read mode and the session allow the local replica to do so.
+    pub fn try_read(
+        &self,
+        partition: PartitionId,
+        read: &ReadOp,
+        options: &Options,
+    ) -> Option<Result<Reply, CacheError>> {
+        self.try_command(partition, &ReadCommand::Basic(read.clone()), options)
+    }
+
+    /// Returns the next effect, and drops the messages before it.
+    pub fn poll_effect(&mut self) -> Option<CacheEffect> {
+        std::iter::from_fn(|| self.poll_output()).find_map(|output| match output {
+            Output::Send { .. } => None,
+            Output::Effect(effect) => Some(effect),
+        })
     }
 }

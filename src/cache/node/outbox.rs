@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::clocks::{ClockMessage, Clocks, micros};
 use super::effect::CacheEffect;
-use super::peers::Peers;
 use super::tagged::{Message, Output};
 use crate::node::hashing::shrink_queue;
 use crate::transport::Lane;
@@ -44,13 +43,12 @@ impl Outbox {
         self.outputs.push_back(Output::Effect(effect));
     }
 
-    /// Sends a message, with its deadlines on the receiver's clock, and without the record flags (`Marks`) that the
-    /// receiver's release cannot read.
+    /// Sends a message, with its deadlines on the receiver's clock.
     #[inline(always)]
-    pub(super) fn send(&mut self, to: Peer, lane: Lane, message: impl Into<Message>, peers: &Peers) {
+    pub(super) fn send(&mut self, to: Peer, lane: Lane, message: impl Into<Message>) {
         // A message is large, so it is moved only once and then changed in place.
         self.outputs.push_back(Output::Send { to, lane, message: message.into() });
-        self.clocks.adapt_last_message(&mut self.outputs, peers, self.now);
+        self.clocks.adapt_last_message(&mut self.outputs, self.now);
     }
 
     /// Notes that the status or the readiness may have changed.
@@ -71,19 +69,14 @@ impl Outbox {
     }
 
     /// Starts to track the clock of a peer, before any message needs it.
-    pub(super) fn track_clock(&mut self, peer: &Peer, peers: &Peers, now: Duration) {
+    pub(super) fn track_clock(&mut self, peer: &Peer, now: Duration) {
         self.clocks.track(peer);
-        self.ask_for_clock(peer, peers, now);
-    }
-
-    /// Asks for the peer's time if that is needed and possible.
-    pub(super) fn ask_for_clock(&mut self, peer: &Peer, peers: &Peers, now: Duration) {
-        self.clocks.ask(peer, &mut self.outputs, peers, now);
+        self.clocks.ask(peer, &mut self.outputs, now);
     }
 
     /// Answers a peer's request for this node's time, or records the peer's time and sends the messages that have
     /// waited for it.
-    pub(super) fn handle_clock(&mut self, from: &Peer, message: ClockMessage, peers: &Peers, now: Duration) {
+    pub(super) fn handle_clock(&mut self, from: &Peer, message: ClockMessage, now: Duration) {
         match message {
             ClockMessage::Ask { asked } => {
                 let message = Message::Clock(ClockMessage::Tell { asked, time: micros(now) });
@@ -92,9 +85,9 @@ impl Outbox {
             ClockMessage::Tell { asked, time } => {
                 let Some(held) = self.clocks.handle_tell(from, asked, time, now) else { return };
                 for (lane, message) in held {
-                    self.send(from.clone(), lane, message, peers);
+                    self.send(from.clone(), lane, message);
                 }
-                self.ask_for_clock(from, peers, now);
+                self.clocks.ask(from, &mut self.outputs, now);
             }
         }
     }

@@ -26,7 +26,6 @@ use crate::cache::version::Version;
 use crate::majority::Shortfall;
 use crate::transport::Lane;
 use crate::types::Peer;
-use crate::wire::capabilities::Capability;
 
 /// See the [module documentation](self). Each visible field is a part that guards its own state.
 #[derive(Debug)]
@@ -209,10 +208,10 @@ impl Shared {
         self.replicas.handle_members(base);
     }
 
-    /// Queues a message for `to`, adapted to that peer's clock and release by [`Outbox::send`].
+    /// Queues a message for `to`, adapted to that peer's clock by [`Outbox::send`].
     #[inline(always)]
     pub(super) fn send(&mut self, to: Peer, lane: Lane, message: impl Into<Message>) {
-        self.outbox.send(to, lane, message, self.membership.peers());
+        self.outbox.send(to, lane, message);
     }
 }
 
@@ -231,21 +230,10 @@ impl Shared {
         }
     }
 
-    /// Sends a command to a peer that [understands](super::commands::understands) it.
-    pub(super) fn send_command(&mut self, to: Peer, mut forward: ForwardCommand) {
-        if forward.command.uses_fences() && self.peers().has(&to, Capability::CacheLoads) != Some(true) {
-            forward.command = forward.command.without_fences();
-        }
+    /// Sends a command to a peer, on the lane for its size.
+    pub(super) fn send_command(&mut self, to: Peer, forward: ForwardCommand) {
         let lane = lane_for(forward.command.wire_len());
-        let is_upgraded = || self.peers().has(&to, Capability::CacheCommands) == Some(true);
-        if forward.is_lookup()
-            || forward.expires_us.is_some()
-            || (!forward.command.is_basic() && is_upgraded())
-        {
-            self.send(to, lane, Message::Command(forward));
-        } else if let Some(message) = forward.into_base() {
-            self.send(to, lane, message);
-        }
+        self.send(to, lane, forward.into_message());
     }
 
     /// Prepares a write that the local primary is about to execute: checks it against the running loads, and gives a
@@ -263,14 +251,9 @@ impl Shared {
         let mut wanted = self.replicas.wanted_at(index).iter();
         let has_streams =
             participants.complete && wanted.all(|peer| *peer == self.settings.me || self.peers().is_up(peer));
-        // Wait until the peers' releases are known: the merge rule of an old release discards the other side's
-        // messages.
-        let support = self.peers().support(Capability::CacheSplits);
-        log.keeps_both = support.is_unanimous();
-        log.knows_edits = log.keeps_both && self.peers().support(Capability::HistoryEdits).is_unanimous();
-        let knows_rule =
-            if log.is_edit() { log.knows_edits } else { log.keeps_both || !support.lacking.is_empty() };
-        if !has_streams || !knows_rule || replica.awaits_position() || replica.is_merging() {
+        log.keeps_both = true;
+        log.knows_edits = true;
+        if !has_streams || replica.awaits_position() || replica.is_merging() {
             return Err(CacheError::NotActive { partition: self.replicas.partition_at(index) });
         }
         log.serving = replica.serving().cloned();

@@ -3,17 +3,14 @@
 use std::time::Duration;
 
 use crate::cache::config::WriteMode;
-use crate::cache::error::CacheError;
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Config, OwnerState, Participants, Zones};
 use crate::cache::store::Store;
 use crate::majority::Shortfall;
 use crate::types::{Peer, VecSet};
-use crate::wire::capabilities::Capability;
 
 use super::any_replica::Replica;
 use super::effect::{PartitionStatus, Readiness};
-use super::peers::Support;
 use super::{CacheNode, memory};
 
 /// The time allowed for creating a partition or replacing its lost owners. The slowest case is a `Strong` cache, which
@@ -303,12 +300,6 @@ impl CacheNode {
         self.shared.peers().has_met_participant() || (started && !self.shared.peers().has_met_mismatch())
     }
 
-    /// Returns the participants that lack a capability or have not answered.
-    #[cfg_attr(not(feature = "history"), allow(dead_code, reason = "only histories ask"))]
-    pub(crate) fn support(&self, capability: Capability) -> Support {
-        self.shared.peers().support(capability)
-    }
-
     /// If a participant on this side is outside the majority, returns the numbers of voters that it has and needs. The
     /// writes to its partitions may lose in the merge, whichever node they come from.
     pub(crate) fn shortfall(&self) -> Option<Shortfall> {
@@ -376,35 +367,6 @@ impl CacheNode {
     pub(crate) fn primaries(&self) -> impl Iterator<Item = (PartitionId, &Peer)> {
         let replicas = self.shared.settings.partitions().zip(self.shared.replicas.iter());
         replicas.filter_map(|(partition, replica)| Some((partition, &replica.config()?.epoch.primary)))
-    }
-
-    /// Returns `Ok(true)` if every participant has been upgraded, and `Ok(false)` while that is unknown.
-    ///
-    /// # Errors
-    /// [`CacheError::NeedsUpgrade`], which names `feature`, if a participant runs release 0.1.0.
-    pub(crate) fn is_upgraded(&self, feature: &str) -> Result<bool, CacheError> {
-        self.shared.peers().is_upgraded(feature)
-    }
-
-    /// Returns `true` if the shard is in the old data format and has been shared with a node of release 0.1.0.
-    pub(crate) fn is_mid_upgrade(&self) -> bool {
-        self.shared.peers().is_mid_upgrade()
-    }
-
-    /// Returns `Ok(true)` if the data format can be switched, and `Ok(false)` while there may be participants that
-    /// this node does not know.
-    ///
-    /// # Errors
-    /// [`CacheError::NeedsUpgrade`], which names `feature`, if a participant is old, and
-    /// [`CacheError::ConfigMismatch`] if this node does not share the cluster's options.
-    pub(crate) fn may_switch_format(&self, feature: &str) -> Result<bool, CacheError> {
-        if let Some(error) = self.shared.membership.outvoted() {
-            return Err(error.clone());
-        }
-        let is_majority = self.shared.participants().live.len() * 2
-            > self.shared.settings.config.expected_nodes.unwrap_or(0);
-        Ok(self.shared.peers().has_new_format()
-            || (self.is_upgraded(feature)? && self.shared.participants().complete && is_majority))
     }
 
     /// Estimates the heap memory of this shard, in bytes. Visits every partition.

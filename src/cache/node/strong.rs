@@ -31,7 +31,6 @@ use crate::cache::replica::Rules;
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
 use crate::types::{Peer, VecMap, VecSet};
-use crate::wire::capabilities::Capability;
 
 /// The configs that a node knows, for the founder of a new group.
 pub(crate) type Inheritance = Vec<(PartitionId, Decided)>;
@@ -63,13 +62,12 @@ pub enum StrongMessage {
     },
 }
 
-/// The messages of a `Strong` cache that release 0.1.0 does not know. Each has a tag of its own.
+/// The messages of a `Strong` cache that are no [`StrongMessage`]. Each has a tag of its own.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum GroupMessage {
     /// The partitions' owners and epochs as the sender knows them, for the node that starts a new consensus group.
-    /// Needs the capability `CacheHeals`.
     Inheritance(Inheritance),
-    /// The notice that a consensus group is defunct: half of its voters have ended. Needs the capability `CacheSplits`.
+    /// The notice that a consensus group is defunct: half of its voters have ended.
     Defunct(Box<Defunct>),
     Loss(Box<Loss>),
 }
@@ -107,11 +105,6 @@ pub(crate) struct Loss {
     /// As in [`CacheMessage::Strong`].
     pub(super) session: u32,
     pub(super) message: LossMessage,
-}
-
-impl Loss {
-    /// The message came with the same release as the ages of clusters, and shares their bit.
-    const CAPABILITY: Capability = Capability::ClusterAges;
 }
 
 /// A message about lost owners or voters. Variants are encoded by position.
@@ -163,7 +156,7 @@ pub(super) struct Surroundings<'a> {
 
 impl Surroundings<'_> {
     fn send(&mut self, to: Peer, message: Message) {
-        self.outbox.send(to, Lane::Control, message, self.membership.peers());
+        self.outbox.send(to, Lane::Control, message);
     }
 
     /// Sends a message of the consensus group or about a lease, unless the handshake with `to` is incomplete.
@@ -173,12 +166,9 @@ impl Surroundings<'_> {
         }
     }
 
-    /// Like `send_strong`, but also drops the message unless `to` is known to read it.
+    /// Like `send_strong`, for a message about a loss.
     pub(super) fn send_loss(&mut self, to: Peer, message: LossMessage) {
-        let peers = self.membership.peers();
-        if let Some(session) = peers.session_up(&to)
-            && peers.has(&to, Loss::CAPABILITY) == Some(true)
-        {
+        if let Some(session) = self.membership.peers().session_up(&to) {
             self.send(to, Message::Group(GroupMessage::Loss(Box::new(Loss { session, message }))));
         }
     }
@@ -187,8 +177,7 @@ impl Surroundings<'_> {
     fn send_inheritance(&mut self, to: &Peer) {
         let peers = self.membership.peers();
         let configs: Inheritance = inheritance(self.replicas, self.settings.shard).collect();
-        let can_read = peers.has(to, Capability::CacheHeals) == Some(true);
-        if can_read && peers.is_up(to) && !configs.is_empty() {
+        if peers.is_up(to) && !configs.is_empty() {
             self.send(to.clone(), Message::Group(GroupMessage::Inheritance(configs)));
         }
     }
@@ -274,11 +263,10 @@ impl Strong {
         self.consensus.voters().into_iter().map(|voter| voter.peer).collect()
     }
 
-    /// Returns `true` if a drain must wait for the consensus group to do without this node. The drain does not wait
-    /// beside a node of release 0.1.0, whose leader never arranges that. Nor does it wait if all nodes leave
-    /// (`has_taker` is false), with two exceptions. A node is missing and may be one that stays, or a lost owner has
-    /// yet to be removed. Or a peer lacks some of this node's log, and a successor group inherits only the decisions
-    /// that its founders know.
+    /// Returns `true` if a drain must wait for the consensus group to do without this node. The drain does not wait if
+    /// all nodes leave (`has_taker` is false), with two exceptions. A node is missing and may be one that stays, or a
+    /// lost owner has yet to be removed. Or a peer lacks some of this node's log, and a successor group inherits only
+    /// the decisions that its founders know.
     pub(super) fn is_needed_by_group(
         &self,
         has_taker: bool,
@@ -300,10 +288,7 @@ impl Strong {
             (1..owners.len()).contains(&live) && !settings.rules.breaks(Mutation::LostOwnerAbandoned)
         };
         let misses_any = self.voters().iter().any(is_missing) || self.consensus.configs().any(is_undecided);
-        let peers = membership.peers();
-        let is_old = |peer: &Peer| peers.has(peer, Capability::CacheHeals) == Some(false);
-        (has_taker || membership.is_any_absent() || misses_any || self.is_ahead(membership, &settings.me))
-            && !peers.participants().any(is_old)
+        has_taker || membership.is_any_absent() || misses_any || self.is_ahead(membership, &settings.me)
     }
 
     /// Returns `true` during a drain, until every other participant has reported that it has applied as much of the log
@@ -342,15 +327,8 @@ impl Strong {
         };
         let member = |peer: &Peer| Some(Member { peer: peer.clone(), opening: opening(peer)? });
         let members: BTreeSet<Member> = peers.participants().filter_map(member).collect();
-        let all_upgraded = peers.support(Capability::CacheHeals).is_unanimous();
-        let ended = if all_upgraded { Some(participants.departed.ended.clone()) } else { None };
-        let support = peers.support(Capability::CacheSplits);
-        let outdated = if support.unknown.is_empty() {
-            Some(support.lacking.into_iter().map(|peer| peer.node).collect())
-        } else {
-            None
-        };
-        self.consensus.set_evidence(ended, outdated);
+        let ended = if peers.has_reached_all() { Some(participants.departed.ended.clone()) } else { None };
+        self.consensus.set_ended(ended);
         self.consensus.set_draining(participants.draining.iter().cloned().collect());
         self.consensus.set_zones(participants.zones.clone());
         self.hold.retain(|peer| peers.may_take_part(peer));
@@ -533,13 +511,12 @@ impl Strong {
         }
     }
 
-    /// Sends the notices of restarts that are due to the peers that can read them.
+    /// Sends the notices of restarts that are due.
     pub(super) fn announce_restarts(&mut self, shard: &mut Surroundings<'_>) {
         let Some(group) = self.consensus.group_of_configs().cloned() else { return };
         let peers = shard.membership.peers();
-        let readers = peers.up().filter(|peer| peers.has(peer, Loss::CAPABILITY) == Some(true));
         let configs = known_configs(shard.replicas, shard.settings.shard);
-        for (peer, partition, config) in self.restarts.take_due(configs, readers) {
+        for (peer, partition, config) in self.restarts.take_due(configs, peers.up()) {
             self.send_defunct(&peer, shard);
             shard.send_loss(peer, LossMessage::Restarted(group.clone(), partition, config));
         }
@@ -600,32 +577,19 @@ impl Strong {
         }
     }
 
-    /// Sends a message of the group after the messages that must precede it. Drops it if they cannot be sent yet.
+    /// Sends a message of the group after the messages that must precede it.
     fn send_consensus(&mut self, to: Peer, message: ConsensusMessage, shard: &mut Surroundings<'_>) {
-        let peers = shard.membership.peers();
         // The notices of defunct groups must come first, because a member ignores those of other groups than its own.
-        // They have to wait for the peer's capabilities. All senders retry.
-        if self.consensus.owes_notice(&to) && peers.has(&to, Capability::CacheSplits).is_none() {
-            return;
-        }
         self.send_defunct(&to, shard);
         if let ConsensusMessage::Joined { .. } = message {
-            // Until the founder's capabilities are known, this node cannot send the configs that the
-            // founder needs. The founder repeats its request.
-            let knows_configs = shard.replicas.iter().any(|replica| replica.decided().is_some());
-            if knows_configs && peers.has(&to, Capability::CacheHeals).is_none() {
-                return;
-            }
             shard.send_inheritance(&to);
         }
         shard.send_strong(to, StrongMessage::Consensus(message));
     }
 
-    /// Sends the notices of defunct groups, if `to` is owed them and can read them.
+    /// Sends the notices of defunct groups, if `to` is up and is owed them.
     fn send_defunct(&mut self, to: &Peer, shard: &mut Surroundings<'_>) {
-        let peers = shard.membership.peers();
-        let can_read = peers.has(to, Capability::CacheSplits) == Some(true) && peers.is_up(to);
-        if !can_read {
+        if !shard.membership.peers().is_up(to) {
             return;
         }
         for notice in self.consensus.take_notices(to) {

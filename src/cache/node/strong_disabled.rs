@@ -18,8 +18,6 @@ impl<'a> StrongDispatch<'a> {
 
     pub(super) fn handle_link_up(self, _: &Peer) {}
 
-    pub(super) fn handle_capabilities(self) {}
-
     pub(super) fn handle_peer_up(self, _: &Peer) {}
 
     pub(super) fn handle_peer_down(self, _: &Peer) {}

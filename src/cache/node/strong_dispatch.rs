@@ -41,12 +41,6 @@ impl<'a> StrongDispatch<'a> {
         }
     }
 
-    pub(super) fn handle_capabilities(self) {
-        if let Some((strong, mut shard)) = self.shared.strong_mut() {
-            strong.announce_restarts(&mut shard);
-        }
-    }
-
     pub(super) fn handle_peer_up(self, peer: &Peer) {
         if let Some((strong, _)) = self.shared.strong_mut() {
             strong.handle_peer_up(peer, self.now);

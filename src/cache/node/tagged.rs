@@ -1,11 +1,7 @@
-//! Cache messages added after release 0.1.0, and the outputs that carry them.
+//! All messages between shards, and the outputs that carry them.
 //!
-//! [`CacheMessage`] and [`CacheEffect`] are public and exhaustive, so [`Message`] and [`Output`] wrap them. A new
-//! message is one tag byte followed by its postcard encoding. Tags 0 to 8 and 64 to 67 belong to
-//! [`CacheMessage`].
-//!
-//! Invariant: a new message goes only to a peer that has its capability, or in response to a message that implies the
-//! capability. The receiver therefore knows it, and it may stand anywhere in a frame's group of messages for one shard.
+//! A [`CacheMessage`] begins with a tag from 0 to 8 or from 64 to 67. Any other [`Message`] is one tag byte followed by
+//! its postcard encoding. Never reuse a tag.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +17,7 @@ use super::message::CacheMessage;
 use super::strong::GroupMessage;
 use super::told_configs::ConfigDigest;
 use super::uses::Uses;
+use crate::cache::operation::{Command, ReadCommand, ReadOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::ReplicaMessage;
 use crate::cache::store::PurgedKeys;
@@ -28,13 +25,12 @@ use crate::cache::term::Reader;
 use crate::majority::{Ballot, Departures};
 use crate::transport::Lane;
 use crate::types::Peer;
-use crate::wire::capabilities::Capability;
 
 const DEPARTURES: u8 = 68;
 const BALLOT: u8 = 77;
 const PURGED: u8 = 79;
 
-/// The sender's departures, with the nodes of which it counts a majority in a split. Needs the capability `VoterTerms`.
+/// The sender's departures, with the nodes of which it counts a majority in a split.
 /// Never reorder the fields.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct BallotMessage {
@@ -51,18 +47,13 @@ pub(crate) struct PurgedMessage {
     pub(crate) keys: PurgedKeys,
 }
 
-impl PurgedMessage {
-    /// The message came with the same release as the ages of clusters, and shares their bit.
-    pub(super) const CAPABILITY: Capability = Capability::ClusterAges;
-}
-
 /// Any message between the corresponding shards of two nodes.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "the large variants are the frequent ones")]
 pub(crate) enum Message {
-    /// A message that release 0.1.0 knows.
+    /// A message of the handshake, of replication or of a basic operation.
     Base(CacheMessage),
-    /// The sender's knowledge of former participants. Needs the capability `CacheHeals`.
+    /// The sender's knowledge of former participants.
     Departures(Box<Departures>),
     Ballot(Box<BallotMessage>),
     Briefing(Box<Briefing>),
@@ -70,8 +61,7 @@ pub(crate) enum Message {
     Purged(Box<PurgedMessage>),
     #[cfg(feature = "consensus")]
     Group(GroupMessage),
-    /// A forwarded command. A lookup is encoded as the `Forward` of release 0.1.0; any other needs the
-    /// capability `CacheCommands`.
+    /// A forwarded command. A lookup is encoded as the [`CacheMessage::Forward`] of a get.
     Command(ForwardCommand),
     Clock(ClockMessage),
     ConfigDigest(ConfigDigest),
@@ -152,11 +142,18 @@ impl Message {
         }
     }
 
-    /// Returns the message as release 0.1.0 reads it, or `None` if that release does not know it.
+    /// Returns the [`CacheMessage`] that has the same encoding, if there is one.
     pub(crate) fn into_base(self) -> Option<CacheMessage> {
-        match self {
+        let message = match self {
+            Message::Command(mut forward) => {
+                let Command::Read(ReadCommand::Lookup(key)) = &forward.command else { return None };
+                forward.command = ReadCommand::Basic(ReadOp::Get(key.decode())).into();
+                forward.into_message()
+            }
+            other => other,
+        };
+        match message {
             Message::Base(message) => Some(message),
-            Message::Command(forward) if forward.is_lookup() => forward.into_base(),
             _ => None,
         }
     }
@@ -226,8 +223,12 @@ impl Message {
 /// An action for the driver.
 #[derive(Debug)]
 pub(crate) enum Output {
-    /// Like [`CacheEffect::Send`], for any message.
-    Send { to: Peer, lane: Lane, message: Message },
-    /// Any effect other than [`CacheEffect::Send`].
+    /// Send a message. The driver must preserve the order of messages to one peer on one lane, and may pack several
+    /// into a frame (see [`codec`]).
+    Send {
+        to: Peer,
+        lane: Lane,
+        message: Message,
+    },
     Effect(CacheEffect),
 }

@@ -12,12 +12,11 @@ use super::replicas::Replicas;
 use crate::cache::version::Epoch;
 use crate::ring::key_hash;
 use crate::types::{Peer, VecMap};
-use crate::wire::capabilities::Capability;
 
 /// The delay of a digest, in which a change of the owners normally reaches all nodes.
 const DIGEST_DELAY: Duration = Duration::from_millis(500);
 
-/// The hash of the epochs of all configs that a shard knows. Needs the capability `ConfigDigests`.
+/// The hash of the epochs of all configs that a shard knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ConfigDigest([u8; 8]);
 
@@ -90,7 +89,7 @@ impl ToldConfigs {
             return due;
         }
         self.read_configs(replicas);
-        for peer in peers.up().filter(|peer| peers.has(peer, Capability::ConfigDigests) == Some(true)) {
+        for peer in peers.up() {
             let exchange = self.exchanges.entry(peer.clone()).or_default();
             if exchange.sent != self.digest {
                 exchange.sent = self.digest;

@@ -18,14 +18,12 @@ use crate::cache::partition::PartitionId;
 use crate::cache::store::KeyUse;
 use crate::transport::Lane;
 use crate::types::{Peer, VecMap};
-use crate::wire::capabilities::Capability;
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// The approximate size limit of a report, in bytes. Further marks follow in the next one.
 const MAX_REPORT_BYTES: usize = 64 << 10;
 
-/// A report between a primary and a backup. Even an empty one makes its receiver track uses. Needs the capability
-/// `CacheLoads`.
+/// A report between a primary and a backup. Even an empty one makes its receiver track uses.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Uses {
     pub(crate) partition: PartitionId,
@@ -126,7 +124,7 @@ impl UseReports {
     }
 }
 
-/// Returns a primary's backups or a backup's primary, as far as they accept reports.
+/// Returns a primary's backups or a backup's primary, as far as they are up.
 fn receivers(index: usize, shared: &Shared) -> Vec<Peer> {
     let me = &shared.settings.me;
     let peers = shared.peers();
@@ -137,7 +135,7 @@ fn receivers(index: usize, shared: &Shared) -> Vec<Peer> {
     let primary = &config.epoch.primary;
     let is_receiver = |owner: &&Peer| {
         let is_counterpart = *owner != me && (me == primary || *owner == primary);
-        is_counterpart && peers.is_up(owner) && peers.has(owner, Capability::CacheLoads) == Some(true)
+        is_counterpart && peers.is_up(owner)
     };
     config.owners.iter().filter(is_receiver).cloned().collect()
 }

@@ -1,8 +1,7 @@
-//! [`Command`], which extends the public and exhaustive [`Operation`] with the operations of later releases.
+//! [`Command`]: any operation on one partition. The *basic* ones are those of [`Operation`].
 //!
 //! # Invariants
-//! * A `Basic` command or a `Lookup` travels as the `Forward` message of release 0.1.0. Any other travels in a
-//!   message of its own, only to peers that know it.
+//! * A `Basic` command or a `Lookup` travels as a `Forward` message. Any other travels in a message of its own.
 //! * Variants are encoded by position, so a new one goes after the others, but before `Lookup`, which serde
 //!   skips.
 //! * Only the primary evaluates a command. It logs plain [`Write`]s, which hold no condition.
@@ -48,17 +47,10 @@ pub(crate) enum ReadCommand {
     Count(Option<RecordPattern>),
     /// Reads the next page of a pattern match, by cursor.
     Page(Box<Page>),
-    /// The [`LeaseAction::Acquire`] of release 0.1.1, which also renews. It responds with `Written` if `holder` has
-    /// the lease, and otherwise with the key's `Records`.
-    Acquire {
-        key: Box<Key>,
-        holder: u64,
-    },
-    /// The [`LeaseAction::Release`] of release 0.1.1.
-    Release {
-        key: Box<Key>,
-        holder: u64,
-    },
+    /// Reserves the number 4 on the wire.
+    Acquire(Retired),
+    /// Reserves the number 5 on the wire.
+    Release(Retired),
     /// Acquires, renews or releases the lease under which one caller of `get_or_load` loads a key.
     Lease(Box<LeaseRequest>),
     /// [`ReadOp::Get`] with a valid key, and sent as that operation. Having no encoding of its own, this
@@ -66,6 +58,10 @@ pub(crate) enum ReadCommand {
     #[serde(skip)]
     Lookup(EncodedTerm),
 }
+
+/// The content of a variant that only keeps the later ones at their positions. It can be neither built nor decoded.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Retired {}
 
 /// A command that only the primary can execute.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -144,9 +140,8 @@ impl Command {
             Command::Read(ReadCommand::Lookup(key)) => {
                 belongs(PartitionId::of_hash(key.stable_hash(), config.partitions), partition)
             }
-            Command::Read(
-                ReadCommand::Get(key) | ReadCommand::Acquire { key, .. } | ReadCommand::Release { key, .. },
-            ) => key.check(config, partition),
+            Command::Read(ReadCommand::Acquire(retired) | ReadCommand::Release(retired)) => match *retired {},
+            Command::Read(ReadCommand::Get(key)) => key.check(config, partition),
             Command::Read(ReadCommand::Lease(request)) => request.key.check(config, partition),
             Command::Read(ReadCommand::Count(None)) => Ok(()),
             Command::Read(ReadCommand::Count(Some(pattern))) => Ok(config.check_pattern(pattern)?),
@@ -187,55 +182,12 @@ impl Command {
         match self {
             Command::Read(ReadCommand::Basic(read)) => read.wire_len(),
             Command::Read(ReadCommand::Lookup(key)) => key.bytes().len(),
-            Command::Read(
-                ReadCommand::Get(key) | ReadCommand::Acquire { key, .. } | ReadCommand::Release { key, .. },
-            ) => key.wire_len(),
+            Command::Read(ReadCommand::Acquire(retired) | ReadCommand::Release(retired)) => match *retired {},
+            Command::Read(ReadCommand::Get(key)) => key.wire_len(),
             Command::Read(ReadCommand::Lease(request)) => request.key.wire_len(),
             Command::Read(ReadCommand::Count(pattern)) => pattern.as_ref().map_or(0, RecordPattern::wire_len),
             Command::Read(ReadCommand::Page(page)) => page.wire_len(),
             Command::Write(write) => write.wire_len(),
-        }
-    }
-
-    /// Names the feature for an error, if the command works only once all nodes have been upgraded.
-    pub(crate) fn new_feature(&self) -> Option<&'static str> {
-        match self {
-            Command::Read(ReadCommand::Basic(_) | ReadCommand::Lookup(_) | ReadCommand::Get(_))
-            | Command::Write(WriteCommand::Basic(_)) => None,
-            Command::Read(ReadCommand::Count(_)) => Some("counting"),
-            Command::Read(ReadCommand::Page(_)) => Some("streaming"),
-            Command::Read(
-                ReadCommand::Acquire { .. } | ReadCommand::Release { .. } | ReadCommand::Lease(_),
-            )
-            | Command::Write(WriteCommand::Fill(_)) => Some("get_or_load"),
-            Command::Write(WriteCommand::Touch(_)) => Some("a time to live"),
-            Command::Write(WriteCommand::Log(_)) => Some("history"),
-            Command::Write(WriteCommand::Delete(_)) => Some("a delete by key and partition value"),
-            Command::Write(WriteCommand::CompareAndSet(_) | WriteCommand::Increment(_)) => {
-                Some("an atomic operation")
-            }
-        }
-    }
-
-    /// Returns `true` if the command is an operation of release 0.1.0.
-    pub(crate) fn is_basic(&self) -> bool {
-        matches!(
-            self,
-            Command::Read(ReadCommand::Basic(_) | ReadCommand::Lookup(_))
-                | Command::Write(WriteCommand::Basic(_))
-        )
-    }
-
-    /// Converts a command without a [`new_feature`](Self::new_feature) into the operation that release 0.1.0
-    /// executes in its place, and returns any other unchanged. A `Get` then also finds the records of other
-    /// partition values, which its caller discards.
-    pub(crate) fn into_operation(self) -> Result<Operation, Self> {
-        match self {
-            Command::Read(ReadCommand::Basic(read)) => Ok(Operation::Read(read)),
-            Command::Read(ReadCommand::Lookup(key)) => Ok(Operation::Read(ReadOp::Get(key.decode()))),
-            Command::Read(ReadCommand::Get(key)) => Ok(Operation::Read(ReadOp::Get(key.key))),
-            Command::Write(WriteCommand::Basic(write)) => Ok(Operation::Write(write)),
-            other => Err(other),
         }
     }
 }
@@ -250,7 +202,8 @@ impl ReadCommand {
         Ok(match self {
             ReadCommand::Basic(read) => return scope::read(read, store, config),
             ReadCommand::Lookup(key) => Outcome::Records(store.lookup(key.bytes())),
-            ReadCommand::Get(key) | ReadCommand::Acquire { key, .. } => records_of(key),
+            ReadCommand::Get(key) => records_of(key),
+            ReadCommand::Acquire(retired) | ReadCommand::Release(retired) => match *retired {},
             ReadCommand::Lease(request) if request.action == LeaseAction::Acquire => records_of(&request.key),
             ReadCommand::Count(pattern) => {
                 let count = match pattern {
@@ -260,7 +213,7 @@ impl ReadCommand {
                 Outcome::Bindings(vec![vec![Term::Int(i64::try_from(count).unwrap_or(i64::MAX))]])
             }
             ReadCommand::Page(page) => return page.read(store, config),
-            ReadCommand::Release { .. } | ReadCommand::Lease(_) => Outcome::Nothing,
+            ReadCommand::Lease(_) => Outcome::Nothing,
         })
     }
 }

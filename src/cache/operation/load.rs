@@ -3,9 +3,6 @@
 //! The primary grants a key's *lease* to one caller at a time, so that the others wait for that load instead of
 //! repeating it. With the lease comes a *fence*: a number that becomes invalid when the key is written. The primary
 //! stores the loaded record only under a valid fence, so a slow load cannot undo a later write or delete.
-//!
-//! Release 0.1.1 has neither fences nor reports of failed loads. A primary of that release gets its own commands
-//! instead; see [`Command::without_fences`].
 
 use std::time::Duration;
 
@@ -14,7 +11,7 @@ use smallvec::SmallVec;
 
 use super::command::Plan;
 use super::scope::{self, Key};
-use super::{Command, CompareAndSet, Outcome, ReadCommand, WriteCommand};
+use super::{CompareAndSet, Outcome};
 use crate::cache::config::CacheConfig;
 use crate::cache::store::Store;
 use crate::cache::term::{Marks, Term};
@@ -51,7 +48,7 @@ pub(crate) enum LoadEnd {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LeaseStatus {
     pub(crate) granted: bool,
-    /// The proof for a [`Fill`] that the key has not been invalidated since. `None` from release 0.1.1.
+    /// The proof for a [`Fill`] that the key has not been invalidated since.
     pub(crate) fence: Option<u64>,
     /// The time since a load last ended as [`LoadEnd::Failed`].
     pub(crate) failed_ago: Option<Duration>,
@@ -72,14 +69,10 @@ impl LeaseStatus {
         Outcome::Bindings(vec![std::iter::once(Term::Bool(self.granted)).chain(numbers).collect()])
     }
 
-    /// Reads the response of either release. Returns `None` for any other outcome.
+    /// Reads the result of [`Self::to_outcome`]. Returns `None` for any other outcome.
     pub(crate) fn from_outcome(outcome: &Outcome) -> Option<Self> {
-        let row = match outcome {
-            Outcome::Written(_) => return Some(Self { granted: true, ..Self::default() }),
-            Outcome::Records(records) if records.is_empty() => return Some(Self::default()),
-            Outcome::Bindings(rows) => rows.first()?,
-            Outcome::Records(_) | Outcome::Removed(_) | Outcome::Nothing => return None,
-        };
+        let Outcome::Bindings(rows) = outcome else { return None };
+        let row = rows.first()?;
         let [Term::Bool(granted), fence, failed, unstorable, failures] = row.as_slice() else { return None };
         let ago = |term: &Term| Some(Duration::from_nanos(term.as_int()?.try_into().ok()?));
         let fence = fence.as_int().map(i64::cast_unsigned);
@@ -117,32 +110,5 @@ impl Fill {
         let stored = self.swap.key.find(store, config);
         let current = stored.into_iter().map(|record| scope::user_form(record, config)).collect();
         Plan::new(SmallVec::new(), Some(Outcome::Records(current)))
-    }
-}
-
-impl Command {
-    /// Returns `true` if release 0.1.1 does not know the command.
-    pub(crate) fn uses_fences(&self) -> bool {
-        matches!(self, Command::Read(ReadCommand::Lease(_)) | Command::Write(WriteCommand::Fill(_)))
-    }
-
-    /// Converts the command into the one that release 0.1.1 executes in its place.
-    pub(crate) fn without_fences(self) -> Self {
-        match self {
-            Command::Read(ReadCommand::Lease(request)) => {
-                let key = Box::new(request.key);
-                let holder = request.holder;
-                Command::Read(match request.action {
-                    LeaseAction::Acquire | LeaseAction::Renew => ReadCommand::Acquire { key, holder },
-                    LeaseAction::Release(_) => ReadCommand::Release { key, holder },
-                })
-            }
-            Command::Write(WriteCommand::Fill(fill)) => match fill.fence {
-                None => WriteCommand::CompareAndSet(Box::new(fill.swap)).into(),
-                // Another primary has granted the lease, so nothing is stored.
-                Some(_) => ReadCommand::Get(Box::new(fill.swap.key)).into(),
-            },
-            other => other,
-        }
     }
 }

@@ -7,8 +7,8 @@
 //!
 //! In a set, a put must not replace the record of another partition value either. Its *stored form* moves
 //! the partition value into the key field, as `(key, value, MARKER)`, and leaves nil behind. Everything that
-//! returns a record restores its *user form*. Release 0.1.0 does not know the stored form, so records are
-//! stored in their user form while such a node takes part.
+//! returns a record restores its *user form*. Records that were stored by release 0.1.0, or while such a node
+//! took part, are still in their user form.
 //!
 //! Invariant: reads accept both forms, and a write removes the other form of its record.
 
@@ -105,7 +105,7 @@ impl Key {
     }
 
     /// Returns `true` if a record in its user form has this partition value.
-    pub(crate) fn is_in_scope(&self, record: &Record, config: &CacheConfig) -> bool {
+    fn is_in_scope(&self, record: &Record, config: &CacheConfig) -> bool {
         self.scope.is_none() || record.get(config.partition_field) == self.scope.as_ref()
     }
 
@@ -221,7 +221,7 @@ fn stored_pattern(pattern: &RecordPattern, config: &CacheConfig) -> Result<Recor
     Ok(RecordPattern::new(fields)?)
 }
 
-/// Executes a read of release 0.1.0 against records in either form.
+/// Executes a basic read against records in either form.
 pub(super) fn read(read: &ReadOp, store: &Store, config: &CacheConfig) -> Result<Outcome, CacheError> {
     let pattern = match read {
         ReadOp::Match(pattern) | ReadOp::MatchObject(pattern) if has_stored_form(config) => pattern,
@@ -239,7 +239,7 @@ pub(super) fn read(read: &ReadOp, store: &Store, config: &CacheConfig) -> Result
     })
 }
 
-/// Plans a write of release 0.1.0 against records in either form.
+/// Plans a basic write against records in either form.
 pub(super) fn plan(write: &WriteOp, store: &Store, config: &CacheConfig) -> Result<Writes, CacheError> {
     match write {
         WriteOp::Put(records) if has_stored_form(config) => Ok(plan_put(records, store, config)),

@@ -37,9 +37,9 @@ use super::{
 
 /// The tag that precedes a record's deadline on the wire.
 const DEADLINE: u8 = 0x0f;
-/// The tag that precedes a loaded record on the wire. The receiver needs the capability `CacheLoads`.
+/// The tag that precedes a loaded record on the wire.
 const LOADED: u8 = 0x0e;
-/// The tag that precedes [`Marks::counters`] on the wire. The receiver needs the capability `CacheSplits`.
+/// The tag that precedes [`Marks::counters`] on the wire.
 const COUNTERS: u8 = 0x0d;
 
 /// The flag of a record whose deadline is serialized.

@@ -21,7 +21,8 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
     cluster.healing = true;
     cluster.apply(Step::HealAll)?;
     let setup = cluster.setup();
-    let all = setup.config.expected_nodes.is_some() || (setup.heals() && seed.is_multiple_of(2));
+    let all = setup.config.expected_nodes.is_some()
+        || (setup.config.continues_after_loss() && seed.is_multiple_of(2));
     for place in 0..cluster.len() {
         // Restart three quarters of the crashed nodes, or all of them if `expected_nodes` is set or the run
         // is to show that the loss policy needs no operator.
@@ -97,7 +98,8 @@ fn check_between_messages(cluster: &mut Cluster) -> Result<(), Violation> {
 fn until_at_rest(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation> {
     let since = cluster.now();
     let setup = cluster.setup();
-    let heals = setup.heals() && (all || setup.config.loss_policy == LossPolicy::AnySide);
+    let heals =
+        setup.config.continues_after_loss() && (all || setup.config.loss_policy == LossPolicy::AnySide);
     // A `Strong` cache refuses to accept a loss until its consensus group can decide.
     let rounds = match (setup.kind, setup.is_strong()) {
         (Kind::Wild, true) => 3,

@@ -14,7 +14,7 @@
 //! | A partition has at most one serving primary, which starts with all such writes. | `Whole` |
 //! | A delete reports the number of records that it removed. | `Whole` |
 //! | No acknowledged `Strong` write is lost, and later primary reads see it. | `Whole`, `Split` |
-//! | A partition gives up data only as the loss policy allows, and never beside a node of release 0.1.0. | all |
+//! | A partition gives up data only as the loss policy allows. | all |
 //! | An acknowledged write that is gone was overwritten or reported as lost. | `Split` |
 //! | An epoch has one primary and one base, and a version identifies one write. | all |
 //! | An active replica has every write in its history, unless that was overwritten or deleted. | all |
@@ -28,9 +28,8 @@
 //! | That takes no operator, unless the loss policy waits. | all |
 //! | Where it takes `accept_loss`, one call per partition on any node is enough. | all |
 //!
-//! The seed also selects the loss policy, whether the cache is `Strong` (one seed in 8, with the `consensus`
-//! feature), and whether some nodes report the capabilities of release 0.1.0 or 0.1.1. The seeds from [`draw_zones`]
-//! give the nodes zones, which the final placement must respect.
+//! The seed also selects the loss policy, and whether the cache is `Strong` (one seed in 8, with the `consensus`
+//! feature). The seeds from [`draw_zones`] give the nodes zones, which the final placement must respect.
 //!
 //! ```
 //! use muster_router::testing::cache::{Options, run};
@@ -222,8 +221,6 @@ fn setup(options: &Options, random: &mut Random) -> Setup {
         kind,
         places,
         first: if strong { places } else { first },
-        mixed: !strong && options.seed % 7 == 2,
-        beside_previous: !strong && options.seed % 7 == 5,
         keys: [3, 8, 24][random.below(3)],
         sessions: [2, 4, 10][random.below(3)],
         shards,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{Input, peer};
 use crate::cache::node::codec::body::{Body, BodyWriter};
 use crate::cache::node::codec::compression::expand;
-use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Output, Shard};
+use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Output, Shard, marked};
 use crate::cache::operation::{Command, CompareAndSet, Increment, Key, ReadCommand, Touch, WriteCommand};
 use crate::cache::store::{Cursor, SnapshotHeader};
 use crate::cache::{
@@ -17,7 +17,6 @@ use crate::cache::{
 };
 use crate::record;
 use crate::types::Peer;
-use crate::wire::capabilities::Capabilities;
 
 /// Fuzzes the term decoder. A decoded term must re-encode to the same bytes and pass through serde unchanged.
 pub fn cache_term(input: &[u8]) -> bool {
@@ -123,7 +122,7 @@ fn messages_of(body: &[u8]) -> Vec<Message> {
     messages
 }
 
-/// Converts a message to the form of release 0.1.0, if it has one. A lookup can be decoded in either of two forms, so a
+/// Converts a message to a `CacheMessage`, if it has that form. A lookup can be decoded in either of two forms, so a
 /// round trip must compare converted messages.
 fn normalized(message: Message) -> Message {
     message.clone().into_base().map_or(message, Message::Base)
@@ -165,7 +164,7 @@ pub fn session_token(input: &[u8]) -> bool {
 
 /// Fuzzes a cache node whose peers send arbitrary messages.
 ///
-/// The input is a list of commands: the view changes; peers connect, go down, report their capabilities, or
+/// The input is a list of commands: the view changes; peers connect, go down, or
 /// send a `Hello` or raw bytes; local operations start; time advances. The node's invariants are checked after
 /// each command, and no operation may complete twice. The top bit of the first byte selects a set, which has
 /// atomic operations, instead of a bag.
@@ -253,10 +252,7 @@ impl CacheHarness {
                 // Only one incarnation of a node may be up at a time.
                 if !self.up.iter().any(|up| up.node == peer.node) {
                     self.up.insert(peer.clone());
-                    self.node.handle_peer_up(&peer, now);
-                    if command & 128 == 0 {
-                        self.node.handle_capabilities(&peer, Capabilities::current(), now);
-                    }
+                    self.node.handle_peer_up(&peer, None, now);
                 }
             }
             1 => {
@@ -272,10 +268,12 @@ impl CacheHarness {
                 self.node.handle_view(&view, drawn & 128 == 0, now);
             }
             3 if self.up.contains(&peer) => {
+                let drawn = input.next();
+                let terms = self.node.config().terms();
                 let hello = CacheMessage::Hello {
-                    terms: self.node.config().terms(),
+                    terms: if drawn & 128 == 0 { marked(terms) } else { terms },
                     shards: 1,
-                    life: u32::from(input.next() & 3),
+                    life: u32::from(drawn & 3),
                     draining: command & 128 != 0,
                     heard: true,
                 };
@@ -300,13 +298,6 @@ impl CacheHarness {
                 0 => self.node.drain(now),
                 1 => self.node.close(now),
                 2..=9 => drop(self.node.accept_loss(PartitionId::new(u32::from(command >> 4) & 1), now)),
-                10..=19 if self.up.contains(&peer) => {
-                    self.node.handle_capabilities(&peer, Capabilities::current(), now)
-                }
-                20..=29 if self.up.contains(&peer) => {
-                    self.node.handle_capabilities(&peer, Capabilities::default(), now)
-                }
-                30..=39 if self.node.may_switch_format("fuzz") == Ok(true) => self.node.switch_format(now),
                 40..=49 => _ = self.node.evict(0.5, 0, now),
                 _ => {}
             },
@@ -331,8 +322,8 @@ impl CacheHarness {
         }
     }
 
-    /// Starts an operation: with `is_new`, one that was added after release 0.1.0.
-    fn operate(&mut self, is_new: bool, input: &mut Input<'_>) {
+    /// Starts an operation: a basic one, or with `is_extended` another command.
+    fn operate(&mut self, is_extended: bool, input: &mut Input<'_>) {
         let key = [Term::from(1), Term::from(2)][usize::from(input.next() & 1)].clone();
         let config = self.node.config().clone();
         let partition = config.partition_of(&key);
@@ -340,7 +331,7 @@ impl CacheHarness {
         let record = Record::new([key.clone(), Term::from(kind)]);
         let Ok(scoped) = Key::of(&record, &config) else { return };
         let ttl = if kind & 16 != 0 { Some(Duration::from_secs(1)) } else { None };
-        let command: Command = match (is_new, kind % 4) {
+        let command: Command = match (is_extended, kind % 4) {
             (false, 0) => Operation::Read(ReadOp::Get(key)).into(),
             (false, 1) => Operation::Write(WriteOp::DeleteKeys(vec![key])).into(),
             (false, 2) => Operation::Write(WriteOp::DeleteAll).into(),

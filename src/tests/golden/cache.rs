@@ -1,4 +1,4 @@
-//! The cache's tagged messages, deadlines and data format. Results and older errors keep the encoding of release 0.1.0.
+//! The cache's tagged messages, deadlines and data format. `tests/cache/golden` has the other messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +54,7 @@ fn check_messages(samples: &[Message]) {
         Message::Group(GroupMessage::Defunct(_)) => "defunct",
         #[cfg(feature = "consensus")]
         Message::Group(GroupMessage::Loss(_)) => unreachable!("`cache/node/strong.rs` has these"),
-        Message::Command(_) => "command",
+        Message::Command(_) => unreachable!("`commands` has these"),
         Message::Clock(_) => "clock",
         Message::ConfigDigest(_) => unreachable!("`cache/node/told_configs.rs` has these"),
         Message::Evict(_) => "evict",
@@ -129,14 +129,14 @@ fn the_status_of_a_lease() {
     check("lease-status", &[refused, granted], encode, decode);
 }
 
-/// `tests/cache/golden` has the errors of release 0.1.0.
+/// `tests/cache/golden` has the other errors.
 #[test]
 fn an_error_without_consensus() {
     let error = CacheError::NoConsensus { reason: "r".into(), nodes: vec![peer("b").node] };
     check_postcard("cache-error", &[error]);
 }
 
-/// Returns the commands of `get_or_load` that release 0.1.2 added.
+/// Returns the commands of `get_or_load`.
 fn load_commands() -> Vec<Command> {
     let key = Key { key: "k".into(), scope: Some(2.into()) };
     let actions = [
@@ -168,8 +168,6 @@ fn commands() {
         ReadCommand::Get(Box::new(key())),
         ReadCommand::Count(Some(any())),
         ReadCommand::Page(Box::new(Page { pattern: any(), whole_records: true, after: Some(1.into()) })),
-        ReadCommand::Acquire { key: Box::new(key()), holder: 5 },
-        ReadCommand::Release { key: Box::new(key()), holder: 5 },
     ];
     let (expected, new) = (Some(record!["k", 3]), Some(record!["k", 4]));
     let increment = Increment { initial: record!["k", 0], field: 1, delta: -2, range: (-3, 4), ttl };
@@ -181,15 +179,21 @@ fn commands() {
         WriteCommand::Touch(Box::new(Touch { key: key(), ttl })),
         WriteCommand::Log(from_json(json!({ "log": "g", "writer": 7, "action": { "Read": 1 } }))),
     ];
-    // `load_commands` has the exceptions.
-    assert_covers::<ReadCommand>(&reads, &["Lease"]);
+    // `load_commands` has the exceptions, but for the two that only reserve their numbers.
+    assert_covers::<ReadCommand>(&reads, &["Lease", "Acquire", "Release"]);
     assert_covers::<WriteCommand>(&writes, &["Fill"]);
     let forward = |command: Command| {
         let forward = json!({ "request": 300, "partition": 3, "command": command, "options": options(), "epoch": epoch() });
         Message::Command(from_json(forward))
     };
     let commands = reads.map(Command::Read).into_iter().chain(writes.map(Command::Write));
-    check_messages(&commands.chain(load_commands()).map(forward).collect::<Vec<_>>());
+    let samples: Vec<Message> = commands.chain(load_commands()).map(forward).collect();
+    let is_current = |line: &&str| {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        matches!(words[..], [_, "command", label] if !["Read/Acquire", "Read/Release"].contains(&label))
+    };
+    let lines = super::RELEASES.iter().flat_map(|file| file.split_inclusive('\n'));
+    super::checker::check(&lines.filter(is_current).collect::<String>(), &samples, encode, decode);
 }
 
 /// One replica issues the cursor of a page, and another may read it.
@@ -254,11 +258,10 @@ fn deadlines() {
 }
 
 #[test]
-fn the_marker_of_the_new_data_format() {
+fn the_marker_of_the_data_format() {
     let (now, config) = (Duration::ZERO, Arc::new(CacheConfig::default()));
     let mut node = CacheNode::new(peer("a"), config, Shard::ALL, 1, now);
-    node.switch_format(now);
-    node.handle_peer_up(&peer("b"), now);
+    node.handle_peer_up(&peer("b"), None, now);
     let terms = std::iter::from_fn(|| node.poll_output()).find_map(|output| match output {
         Output::Send { message: Message::Base(CacheMessage::Hello { terms, .. }), .. } => Some(terms),
         _ => None,

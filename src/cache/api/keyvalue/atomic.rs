@@ -3,9 +3,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{KeyValue, PACKED, is_packed_key};
+use super::KeyValue;
 use crate::cache::api::atomic::Swap;
-use crate::cache::api::load::Loaded;
 use crate::cache::{CacheError, Record, Term};
 
 impl<K, V> KeyValue<K, V>
@@ -22,8 +21,7 @@ where
     /// This method is not cancel safe: if the future is dropped after its first poll, the write may or may
     /// not be applied.
     pub async fn put_if_absent(&self, key: &K, value: &V) -> Result<bool, CacheError> {
-        let entry = self.entry(self.key(key)?, value)?;
-        self.cache.put_if_absent(Self::admit(&self.cache, entry).await?).await
+        self.cache.put_if_absent(self.entry(self.key(key)?, value)?).await
     }
 
     /// Sets the value of `key` to `new` if it equals `expected`, and returns `true` if it did. On either side,
@@ -48,11 +46,8 @@ where
     {
         let key = self.identity(key)?;
         let encode = |value: &V| self.entry(key.key.clone(), value);
-        let mut stored = expected.map(encode).transpose()?.map(|entry| entry.record);
-        let new = match new.map(encode).transpose()? {
-            Some(entry) => Some(Self::admit(&self.cache, entry).await?),
-            None => None,
-        };
+        let mut stored = expected.map(encode).transpose()?;
+        let new = new.map(encode).transpose()?;
         let deadline = self.cache.options()?.deadline;
         loop {
             let cache = self.cache.until_deadline(deadline)?;
@@ -96,9 +91,6 @@ where
         V: TryFrom<i64>,
     {
         let key = self.key(key)?;
-        if is_packed_key(&key) {
-            self.cache.require_new_format(PACKED).await?;
-        }
         // The range of `V` is that of the widest primitive integer whose bounds convert to it.
         let widest = |bounds: &[i64]| bounds.iter().copied().find(|n| V::try_from(*n).is_ok()).unwrap_or(0);
         let min = widest(&[i64::MIN, i32::MIN.into(), i16::MIN.into(), i8::MIN.into()]);
@@ -129,10 +121,7 @@ where
         let mut update = self.cache.begin_update(&key).await?;
         loop {
             let value = change(update.current().map(Self::value).transpose()?);
-            let record = match value.as_ref().map(|value| self.entry(key.key.clone(), value)).transpose()? {
-                Some(entry) => Some(Self::admit(&self.cache, entry).await?),
-                None => None,
-            };
+            let record = value.as_ref().map(|value| self.entry(key.key.clone(), value)).transpose()?;
             if update.commit(record).await? {
                 return Ok(value);
             }
@@ -171,9 +160,8 @@ where
         let key = self.identity(key)?;
         let term = key.key.clone();
         let load_record = || async move {
-            let entry = self.entry(term, &load().await?).map_err(CacheError::from)?;
-            let new_format = if entry.packed { Some(PACKED) } else { None };
-            Ok::<_, E>(Loaded { record: entry.record, new_format })
+            let record = self.entry(term, &load().await?).map_err(CacheError::from)?;
+            Ok::<_, E>(record)
         };
         let record = self.cache.get_or_load_in(key, load_record).await?;
         Ok(Self::value(&record)?)

@@ -94,21 +94,6 @@ pub struct KeyValue<K, V> {
     types: PhantomData<fn(K) -> V>,
 }
 
-/// The name of the fallback encoding in errors.
-const PACKED: &str = "a key or value that is not a term";
-
-/// An entry that is ready to be written.
-struct Encoded {
-    record: Record,
-    /// `true` if the key or the value is in the fallback encoding, which release 0.1.0 cannot read.
-    packed: bool,
-}
-
-/// Returns `true` if the key in a `(namespace, key)` tuple is in the fallback encoding.
-fn is_packed_key(key: &Term) -> bool {
-    key.items().is_some_and(|items| items.iter().any(encoding::is_packed))
-}
-
 impl<K, V> Clone for KeyValue<K, V> {
     fn clone(&self) -> Self {
         self.with_cache(self.cache.clone())
@@ -220,21 +205,11 @@ where
     }
 
     /// Encodes the record of an entry. `key` is the result of `Self::key`.
-    fn entry(&self, key: Term, value: &V) -> Result<Encoded, TermError> {
+    fn entry(&self, key: Term, value: &V) -> Result<Record, TermError> {
         // The record's tag and field count take two bytes.
         let room = self.cache.config().max_record_len.saturating_sub(2 + key.encoded_len());
         let value = encoding::encode_value(value, room)?;
-        let packed = encoding::is_packed(&value) || is_packed_key(&key);
-        Ok(Encoded { record: Record::encode_fields(&[key, value])?, packed })
-    }
-
-    /// Returns the record of an entry for writing. A packed entry first switches the cache to the new data format,
-    /// which fails while a node of release 0.1.0 has the cache open.
-    async fn admit(cache: &Cache, entry: Encoded) -> Result<Record, CacheError> {
-        if entry.packed {
-            cache.require_new_format(PACKED).await?;
-        }
-        Ok(entry.record)
+        Record::encode_fields(&[key, value])
     }
 
     fn value(record: &Record) -> Result<V, CacheError> {
@@ -344,16 +319,13 @@ where
     /// # Errors
     /// * [`CacheError::Term`] if the key or the value cannot be serialized, or if the value would be read back as
     ///   a different one.
-    /// * [`CacheError::NeedsUpgrade`] if either needs the fallback encoding while a node of release 0.1.0 has
-    ///   the cache open.
     /// * Otherwise the same errors as [`Cache::put`].
     ///
     /// # Cancel safety
     /// This method is not cancel safe: if the future is dropped after its first poll, the write may or may
     /// not be applied.
     pub async fn put(&self, key: &K, value: &V) -> Result<(), CacheError> {
-        let entry = self.entry(self.key(key)?, value)?;
-        self.cache.put(Self::admit(&self.cache, entry).await?).await
+        self.cache.put(self.entry(self.key(key)?, value)?).await
     }
 
     /// Sets the values of several keys, and returns the number written.
@@ -392,7 +364,6 @@ where
         V: 'a,
     {
         let mut records = Vec::new();
-        let mut packed = false;
         let max = self.cache.config().max_batch_records;
         // `indices` maps an index in `records` to its index in `pairs`.
         let mut indices = Vec::new();
@@ -402,16 +373,12 @@ where
                 return Err(self.cache.too_many("the number of records in the batch"));
             }
             match self.key(key).and_then(|key| self.entry(key, value)) {
-                Ok(entry) => {
-                    packed |= entry.packed;
-                    records.push(entry.record);
+                Ok(record) => {
+                    records.push(record);
                     indices.push(index);
                 }
                 Err(error) => refused.push((index, error.into())),
             }
-        }
-        if packed {
-            self.cache.require_new_format(PACKED).await?;
         }
         let position = |index: u64| {
             let position = usize::try_from(index).ok().and_then(|index| indices.get(index));

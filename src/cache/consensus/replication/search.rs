@@ -52,8 +52,8 @@ impl Search {
     }
 }
 
-/// Returns the peers that can answer. One that has just connected counts before it is in the view.
+/// Returns the peers to ask. One that has just connected counts before it is in the view.
 fn searched_peers<'a>(ctx: Context<'a>) -> impl Iterator<Item = &'a Peer> {
     let peers: VecSet<&Peer> = ctx.members.live.iter().chain(&ctx.members.up).collect();
-    peers.into_iter().filter(move |peer| *peer != ctx.me && !ctx.members.unsearchable.contains(peer))
+    peers.into_iter().filter(move |peer| *peer != ctx.me)
 }

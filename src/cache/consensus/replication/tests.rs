@@ -386,13 +386,12 @@ fn a_restart_uses_the_most_advanced_copy_whichever_node_asks() {
     }
 }
 
-// Catches: overtaking a slow node, which discards its copy; waiting for one that has left or runs an older release
+// Catches: overtaking a slow node, which discards its copy; waiting for one that has left
 #[test]
 fn a_restart_waits_for_each_peer_that_can_answer() {
     let resumes: fn(&mut Net) = |net| net.lose = None;
     let leaves: fn(&mut Net) = |net| net.set_view(3, &[2, 3]);
-    let is_older: fn(&mut Net) = |net| net.members.get_mut(&peer(3)).unwrap().unsearchable.push(peer(1));
-    for (event, records) in [(resumes, 2), (leaves, 1), (is_older, 1)] {
+    for (event, records) in [(resumes, 2), (leaves, 1)] {
         let mut net = two_former_owners();
         net.freeze(1);
         net.with(3, StrongReplica::accept_loss).unwrap();

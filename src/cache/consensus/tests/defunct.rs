@@ -12,11 +12,11 @@ fn working_group() -> (Vec<Consensus>, Duration) {
     (all, cluster.now)
 }
 
-/// Tells a member that the other two nodes have restarted, and which of them run an older release.
-fn restart_others(machine: &mut Consensus, outdated: Vec<NodeId>, now: Duration) {
+/// Tells a member that the other two nodes have restarted.
+fn restart_others(machine: &mut Consensus, now: Duration) {
     let next = |node| if member(node, 1) == machine.me { member(node, 1) } else { member(node, 2) };
     let members = (0..3).map(next).collect();
-    machine.set_evidence(Some(VecSet::new()), Some(outdated));
+    machine.set_ended(Some(VecSet::new()));
     machine.handle_members(&members, true, now);
 }
 
@@ -39,7 +39,7 @@ fn is_raft((_, message): &(Peer, ConsensusMessage)) -> bool {
 fn a_defunct_member_neither_leads_nor_campaigns() {
     let (all, now) = working_group();
     for mut machine in all {
-        restart_others(&mut machine, Vec::new(), now);
+        restart_others(&mut machine, now);
         assert!(!machine.is_viable() && !machine.is_leader());
         while machine.poll_effect().is_some() {}
         assert!(!sent(&mut machine, now).iter().any(is_raft));
@@ -54,7 +54,7 @@ fn a_defunct_member_ignores_ended_peers() {
     let (_, heartbeat) = sent(&mut all[0], now).into_iter().find(|(to, _)| *to == follower.me.peer).unwrap();
     follower.handle_message(&leader, heartbeat.clone(), now);
     assert!(follower.poll_effect().is_some());
-    restart_others(&mut follower, Vec::new(), now);
+    restart_others(&mut follower, now);
     while follower.poll_effect().is_some() {}
     follower.handle_message(&leader, heartbeat, now);
     assert_eq!(follower.poll_effect(), None);
@@ -118,7 +118,7 @@ fn only_a_defunct_member_accepts_a_later_generation() {
     let group = all[0].group().unwrap().0.clone();
     let config = |born| Decided { epoch: Epoch::new(born, from.clone()), owners: vec![from.clone()], born };
     assert!(!all[0].defers_to(&from, &group, &config(1 << 32), &config(1)));
-    restart_others(&mut all[0], Vec::new(), now);
+    restart_others(&mut all[0], now);
     assert!(all[0].defers_to(&from, &group, &config(1 << 32), &config(1)));
 }
 
@@ -144,17 +144,7 @@ fn a_report_of_a_successor_ends_with_its_link_or_a_viable_group() {
 fn a_member_that_is_logged_but_not_applied_is_awaited() {
     let (mut all, now) = working_group();
     all[0].handle_members(&(0..4).map(|node| member(node, 1)).collect(), true, now);
-    restart_others(&mut all[0], Vec::new(), now);
+    restart_others(&mut all[0], now);
     assert!(!all[0].may_found_with(&Vec::from_iter(all[0].members.clone())));
     assert!(matches!(all[0].refusal(), CacheError::NoConsensus { nodes, .. } if nodes == [peer(3, 1).node]));
-}
-
-// Catches: a successor that includes a node which neither sends nor reads notices
-#[test]
-fn an_older_release_keeps_a_group_with_a_voter_from_being_replaced() {
-    let (mut all, now) = working_group();
-    let old = all[1].me.peer.node.clone();
-    restart_others(&mut all[0], vec![old.clone()], now);
-    assert!(sent(&mut all[0], now).iter().all(is_raft) && !all[0].owes_notice(&peer(1, 2)));
-    assert!(all[0].refusal().to_string().contains(&format!("run a newer release: {old};")));
 }

@@ -1,7 +1,4 @@
 //! One cache on this node. Its partitions are divided among shards, each a sans-IO [`CacheNode`] behind a lock.
-//!
-//! The cache switches to the new data format (`node::peers::format`) before the first write that needs it, and excludes
-//! nodes of release 0.1.0 from then on.
 
 mod calls;
 mod memory;
@@ -33,7 +30,6 @@ use crate::cache::{
     Version,
 };
 use crate::driver::Driver;
-use crate::driver::introduction::Introduction;
 use crate::node::id_map::IdMap;
 use crate::runtime::sync::{Mutex, MutexGuard};
 use crate::types::{Peer, VecMap};
@@ -67,8 +63,6 @@ pub(crate) struct HostedCache {
     /// If this cache stores a message history, the state that the history's handles share. Set by `Cache::attach`.
     #[cfg(feature = "history")]
     pub(crate) attached: Mutex<Option<std::sync::Weak<dyn std::any::Any + Send + Sync>>>,
-    /// True once every shard has switched to the new data format.
-    new_format: AtomicBool,
     shards: Vec<ShardCell>,
     calls: CallCounter,
     timer: Timer,
@@ -115,11 +109,6 @@ pub(super) struct Effects {
 }
 
 impl ShardState {
-    fn introduce(&mut self, peer: &Peer, learned: &Introduction, now: Duration) {
-        self.node.set_zone(peer, learned.zone.as_ref());
-        self.node.handle_capabilities(peer, learned.capabilities, now);
-    }
-
     /// Passes the current membership view to the node. The view is read under the shard's lock, so that an older view
     /// cannot follow a newer one.
     fn read_view(&mut self, driver: &Driver) {
@@ -171,8 +160,6 @@ impl ShardState {
                 }
             };
             match effect {
-                // Messages arrive as `Output::Send`.
-                CacheEffect::Send { .. } => {}
                 CacheEffect::Done { ticket, result } => match self.waiters.remove(ticket) {
                     Some(waiter) => {
                         let pending = hosted.calls.remove_pending();
@@ -267,7 +254,6 @@ impl HostedCache {
             loads: Turns::default(),
             #[cfg(feature = "history")]
             attached: Mutex::new(None),
-            new_format: AtomicBool::new(false),
             shards: (0..SHARDS).map(cell).collect(),
             calls: CallCounter::new(),
             timer: Timer::new(started_at),
@@ -340,15 +326,10 @@ impl HostedCache {
         let mut effects = Effects::default();
         for cell in self.cells() {
             self.step(driver, cell, &mut effects, |state| {
-                state.node.set_zone(driver.node.me(), driver.zone.as_ref());
+                state.node.set_zone(driver.zone.as_ref());
                 state.links.clone_from(links);
-                for peer in links.keys() {
-                    state.node.handle_peer_up(peer, driver.now());
-                }
                 for (peer, link) in links {
-                    if let Some(learned) = link.introduction() {
-                        state.introduce(peer, learned, driver.now());
-                    }
+                    state.node.handle_peer_up(peer, link.zone(), driver.now());
                 }
                 state.read_view(driver);
             });
@@ -359,13 +340,8 @@ impl HostedCache {
     pub(super) fn peer_up(&self, driver: &Driver, peer: &Peer, link: &Arc<Outbound>) {
         self.step_all(driver, |state| {
             state.links.insert(peer.clone(), link.clone());
-            state.node.handle_peer_up(peer, driver.now());
+            state.node.handle_peer_up(peer, link.zone(), driver.now());
         });
-    }
-
-    /// Tells every shard which protocol features `peer` supports, and its zone.
-    pub(super) fn capabilities_learned(&self, driver: &Driver, peer: &Peer, learned: &Introduction) {
-        self.step_all(driver, |state| state.introduce(peer, learned, driver.now()));
     }
 
     pub(super) fn peer_down(&self, driver: &Driver, peer: &Peer) {
@@ -412,19 +388,6 @@ impl HostedCache {
     /// Starts handing this node's partitions over to other nodes. `is_drained` tells when that is complete.
     pub(crate) fn drain(&self, driver: &Driver) {
         self.step_all(driver, |state| state.node.drain(driver.now()));
-    }
-
-    /// Switches every shard to the new data format. Returns `false` if it is too early to tell whether that
-    /// is safe. See [`CacheNode::may_switch_format`].
-    pub(crate) fn try_switch_format(&self, driver: &Driver, feature: &str) -> Result<bool, CacheError> {
-        for cell in &self.shards {
-            if !cell.state.lock().node.may_switch_format(feature)? {
-                return Ok(false);
-            }
-        }
-        self.step_all(driver, |state| state.node.switch_format(driver.now()));
-        self.new_format.store(true, Ordering::Release);
-        Ok(true)
     }
 
     /// Gives up the absent nodes, which makes the reachable ones the majority, and calls `accept_loss` for every
@@ -580,17 +543,6 @@ impl HostedCache {
         self.shards.iter().any(|cell| cell.state.lock().node.has_unmerged_deletes())
     }
 
-    pub(crate) fn has_new_format(&self) -> bool {
-        self.new_format.load(Ordering::Acquire)
-    }
-
-    /// Returns `true` if the cache is in the old data format and has been shared with a node of release 0.1.0. An
-    /// ordinary put must then not switch the format. All shards meet the same peers, so [`CacheNode::is_mid_upgrade`]
-    /// of the first answers for all.
-    pub(crate) fn is_mid_upgrade(&self) -> bool {
-        !self.has_new_format() && self.inspect(PartitionId::new(0), CacheNode::is_mid_upgrade)
-    }
-
     /// Returns the number of this node's operations that wait for their answer.
     pub(crate) fn pending(&self) -> usize {
         self.calls.pending()
@@ -611,8 +563,7 @@ impl HostedCache {
         read(self.lock_to_read(partition).node.served_store_mut(partition)?)
     }
 
-    /// Counts the partitions that the loss of one zone would leave without a replica. It uses the labels even while
-    /// the placement ignores them.
+    /// Counts the partitions that the loss of one zone would leave without a replica.
     pub(crate) fn single_zone_partitions(&self, driver: &Driver) -> usize {
         let zones = driver.zones().into_iter().collect();
         self.inspect_all(|node| node.single_zone_partitions(&zones)).into_iter().sum()

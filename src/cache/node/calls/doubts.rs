@@ -7,7 +7,7 @@
 //! * No attempt is executed after the call has succeeded. In a split, the former primary keeps running, and a delayed
 //!   attempt would overwrite later writes there. So each attempt of a repeatable write *expires*, on the [receiver's
 //!   clock](crate::cache::node::clocks), and the origin repeats it elsewhere only after that time or once the receiver
-//!   has ended. Releases up to 0.1.1 know no expiry, and are not waited for.
+//!   has ended.
 
 use std::time::Duration;
 
@@ -23,7 +23,6 @@ use crate::cache::replica::Mutation;
 use crate::cache::version::Epoch;
 use crate::transport::Lane;
 use crate::types::Peer;
-use crate::wire::capabilities::Capability;
 
 /// The time in which an attempt must arrive, beyond the last measured round trip. A longer one would delay a failover.
 /// A shorter one would waste the first attempt on a link that has begun to lag since.
@@ -172,13 +171,6 @@ impl Pending {
         };
         if !overwrites || !self.is_repeatable(shared) {
             return AttemptExpiry::unenforced(now);
-        }
-        match shared.peers().has(to, Capability::CacheSplits) {
-            Some(true) => {}
-            None if shared.membership.learns_capabilities() => {
-                return AttemptExpiry::unenforced(Duration::MAX);
-            }
-            Some(false) | None => return AttemptExpiry::unenforced(now),
         }
         let round_trip = match shared.outbox.clocks().round_trip(to) {
             Some(Some(round_trip)) => round_trip,

@@ -21,7 +21,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::any_replica::Replica;
-use super::commands::{ForwardCommand, adapted_to, understands};
+use super::commands::ForwardCommand;
 use super::effect::CacheEffect;
 use super::message::CacheMessage;
 use super::quorum::{Quorum, ReadResponse, Verdict};
@@ -271,15 +271,8 @@ impl Calls {
         }
         let is_write = pending.is_write();
         let read_mode = pending.options.read_mode;
-        let new_feature = pending.operation.new_feature();
         let promises_latest = is_write || (read_mode != ReadMode::Local && !shared.settings.is_strong());
         if promises_latest && let Err(error) = check_majority(shared.context(now).base) {
-            self.finish_reconciled(id, Err(error), shared);
-            return;
-        }
-        if let Some(feature) = new_feature
-            && let Err(error) = shared.peers().is_upgraded(feature)
-        {
             self.finish_reconciled(id, Err(error), shared);
             return;
         }
@@ -348,14 +341,10 @@ impl Calls {
     fn forward(&mut self, id: u64, to: Peer, opening: u32, again: bool, now: Duration, shared: &mut Shared) {
         let Some(pending) = self.pending.get_mut(id) else { return };
         let partition = pending.partition;
-        if !understands(&to, &pending.operation, shared.peers()) {
-            self.back_off(id, CacheError::NotActive { partition }, now);
-            return;
-        }
         let AttemptExpiry { repeatable_from, expires_us } = pending.expiry_of(&to, now, shared);
         pending.doubts.handle_attempt(again);
         pending.send_count = pending.send_count.saturating_add(1);
-        let command = adapted_to(&to, pending.operation.clone(), shared.peers());
+        let command = pending.operation.clone();
         let options = pending.forward_options(now, again);
         let remote_deadline = now.saturating_add(Duration::from_millis(options.patience_ms.into()));
         pending.last_send = LastSend { at: now, expires: repeatable_from, remote_deadline };
@@ -679,7 +668,7 @@ impl Calls {
         let wanted = shared.replicas.wanted(pending.partition);
         let ask: Vec<Peer> = match known {
             Some(_) => Vec::new(),
-            None => wanted.iter().filter(|peer| may_ask(peer, pending, shared)).cloned().collect(),
+            None => wanted.iter().filter(|peer| shared.peers().is_up(peer)).cloned().collect(),
         };
         self.pending.enter(id, State::Quorum(Box::new(quorum)), None);
         self.ask_owners(id, ask, now, shared);
@@ -704,7 +693,7 @@ impl Calls {
                 Verdict::Open { ask, got, need, waiting } => {
                     let ask: Vec<Peer> = ask
                         .into_iter()
-                        .filter(|owner| *owner == shared.settings.me || may_ask(owner, pending, shared))
+                        .filter(|owner| *owner == shared.settings.me || shared.peers().is_up(owner))
                         .collect();
                     if ask.is_empty() && !waiting {
                         self.back_off(id, CacheError::NoQuorum { got, need }, now);
@@ -845,11 +834,6 @@ fn owner_to_ask(replica: &Replica, shared: &Shared) -> Option<Peer> {
         xxh3_64_with_seed(&both, 0)
     };
     owners.filter(|owner| shared.peers().is_up(owner)).min_by_key(rank).cloned()
-}
-
-/// Returns `true` if `owner` is reachable and its release understands the operation.
-fn may_ask(owner: &Peer, pending: &Pending, shared: &Shared) -> bool {
-    shared.peers().is_up(owner) && understands(owner, &pending.operation, shared.peers())
 }
 
 /// Asks the primary to catch up the lagging owners. The reader does not repair them itself, because a

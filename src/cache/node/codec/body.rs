@@ -6,8 +6,7 @@
 //!
 //! Messages carry no length of their own, so the group is the unit of skipping: at a message that it cannot
 //! decode, the reader keeps the messages before it and continues with the next group. A message that the peer may
-//! not know must therefore be the last of its group, and may go only to a peer with the capability
-//! `CacheSkipsUnknown`; release 0.1.0 discards the whole frame.
+//! not know must therefore be the last of its group.
 
 use super::{CodecError, MAX_MESSAGES, compact, compression, malformed};
 use crate::cache::node::Message;

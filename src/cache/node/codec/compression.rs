@@ -1,4 +1,4 @@
-//! Compresses a frame's body, for a peer with the capability `ConfigDigests`.
+//! Compresses a frame's body.
 //!
 //! ```text
 //! | 255, which is no shard | length of the body: u32, little-endian | LZ4 block |

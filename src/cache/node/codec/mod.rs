@@ -10,13 +10,12 @@
 //! single-partition operation fails with one.
 
 use super::message::CacheMessage;
+use super::tagged::Message;
 use crate::cache::term::write_postcard;
 
 pub(crate) mod body;
 pub(super) mod compact;
 pub(crate) mod compression;
-
-pub use super::compat::decode;
 
 /// A cache message could not be decoded or encoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,8 +56,25 @@ pub fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecErro
     })
 }
 
-/// Appends a tag and the postcard encoding of a message that was added after release 0.1.0. `out` is unchanged after an
-/// error.
+/// Decodes a concatenation of messages that [`encode`] has written.
+///
+/// # Errors
+/// [`CodecError::Malformed`] if any of them cannot be decoded, or is no [`CacheMessage`].
+pub fn decode(bytes: &[u8]) -> Result<Vec<CacheMessage>, CodecError> {
+    let mut messages = Vec::new();
+    let mut rest = bytes;
+    while !rest.is_empty() {
+        if messages.len() == MAX_MESSAGES {
+            return Err(malformed("too many messages in one frame"));
+        }
+        let (message, after) = Message::decode(rest)?;
+        messages.push(message.into_base().ok_or_else(|| malformed("unexpected message type"))?);
+        rest = after;
+    }
+    Ok(messages)
+}
+
+/// Appends a tag and the postcard encoding of a message that is no [`CacheMessage`]. `out` is unchanged after an error.
 pub(super) fn write_tagged(
     tag: u8,
     body: &impl serde::Serialize,

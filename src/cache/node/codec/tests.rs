@@ -9,7 +9,6 @@ use super::*;
 use crate::cache::config::{CacheConfig, ReadMode, WriteMode};
 use crate::cache::error::{Applied, CacheError, Found};
 use crate::cache::node::message::ForwardOptions;
-use crate::cache::node::tagged::Message;
 use crate::cache::operation::{Operation, Outcome, ReadOp, Reply, WriteOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::ReplicaMessage;

@@ -23,13 +23,12 @@ use crate::cache::error::CacheError;
 use crate::cache::replica::Zones;
 use crate::config::Zone;
 use crate::types::{Peer, VecMap, VecSet};
-use crate::wire::capabilities::{Capabilities, Capability};
 
 use super::message::CacheMessage;
 
 mod format;
 
-pub(super) use format::HelloOutcome;
+pub(crate) use format::marked;
 
 /// How long to wait for a joining node whose link failed before it entered the view. This is also how long a
 /// link may stall before it becomes suspect.
@@ -76,36 +75,14 @@ struct PeerState {
     hello_acked: bool,
     /// The conflicting option, if any.
     mismatch: Option<CacheError>,
-    /// The peer's capabilities; `None` until it has reported them. They belong to its incarnation, so they outlast a
-    /// link.
-    capabilities: Option<Capabilities>,
-    /// The peer's zone, which arrives with its capabilities.
     zone: Option<Zone>,
-    /// A `Hello` that waits for the peer's capabilities or for a switch of the data format; see [`format`](mod@format).
-    deferred: Option<Hello>,
     /// The opening number and drain flag of the peer's last `Hello` on the current link that answered ours without
-    /// announcing the new data format; see [`format`](mod@format).
+    /// the marker of the data format; see [`format`](mod@format).
     unmarked_answer: Option<(u32, bool)>,
     /// The handshake has been completed before, so the peer cannot reopen the cache once it closes it.
     was_up: bool,
     /// The peer belongs to a cluster that has formed apart; see [`foundings`](super::foundings).
     is_rival: bool,
-}
-
-/// The participants that are not known to have a capability.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Support {
-    /// The participants that lack it.
-    pub(crate) lacking: Vec<Peer>,
-    /// The participants whose capabilities have not arrived, and the members that may yet be participants.
-    pub(crate) unknown: Vec<Peer>,
-}
-
-impl Support {
-    /// Returns `true` if every participant has the capability.
-    pub(crate) fn is_unanimous(&self) -> bool {
-        self.lacking.is_empty() && self.unknown.is_empty()
-    }
 }
 
 impl PeerState {
@@ -148,18 +125,12 @@ pub(super) struct Peers {
     settled: bool,
     view: VecSet<Peer>,
     known: VecMap<Peer, PeerState>,
-    /// The capabilities that all nodes in the view are known to have, so that a write need not check each node.
-    common: Capabilities,
     /// The joining nodes whose links failed, each with the end of its [`LINGER`] period.
     lingering: VecMap<Peer, Duration>,
     /// Some peer has announced matching options since the cache was opened.
     met_participant: bool,
     /// Some peer has announced conflicting options since the cache was opened.
     met_mismatch: bool,
-    /// `true` once the shard may hold data that release 0.1.0 cannot read.
-    new_format: bool,
-    /// `true` once a node of release 0.1.0 has participated.
-    met_old_release: bool,
 }
 
 // Getters.
@@ -174,10 +145,7 @@ impl Peers {
             settled: false,
             view: VecSet::new(),
             known: VecMap::new(),
-            common: Capabilities::current(),
             lingering: VecMap::new(),
-            new_format: false,
-            met_old_release: false,
             met_participant: false,
             met_mismatch: false,
         }
@@ -252,24 +220,13 @@ impl Peers {
         draining.filter(|peer| self.takes_part(peer)).cloned().collect()
     }
 
-    /// Returns whether `peer`, which may be this node, has a capability, or `None` until it has answered.
-    pub(super) fn has(&self, peer: &Peer, capability: Capability) -> Option<bool> {
-        Some(self.capabilities(peer)?.has(capability))
+    /// Returns `false` while the view has a member to which no link has come up. Nothing is known about such a node.
+    pub(super) fn has_reached_all(&self) -> bool {
+        self.view.iter().all(|peer| *peer == self.me || self.known.contains_key(peer))
     }
 
-    /// Returns the capabilities of `peer`, which may be this node, or `None` until it has answered.
-    pub(super) fn capabilities(&self, peer: &Peer) -> Option<Capabilities> {
-        match *peer == self.me {
-            true => Some(Capabilities::current()),
-            false => self.known.get(peer)?.capabilities,
-        }
-    }
-
-    /// Returns the zones of the `participants`, or none if the release of one of them ignores zones.
+    /// Returns the zones of the `participants`.
     pub(super) fn zones(&self, participants: &VecSet<Peer>) -> Zones {
-        if !self.support(Capability::Zones).lacking.is_empty() {
-            return Zones::default();
-        }
         let theirs = self.known.iter().map(|(peer, known)| (peer, &known.zone));
         let labelled =
             theirs.chain([(&self.me, &self.zone)]).filter_map(|(peer, zone)| Some((peer, zone.as_ref()?)));
@@ -277,37 +234,6 @@ impl Peers {
             .filter(|(peer, _)| participants.contains(peer))
             .map(|(peer, zone)| (peer.clone(), zone.clone()))
             .collect()
-    }
-
-    /// Returns the participants that lack a capability or have not answered.
-    pub(super) fn support(&self, capability: Capability) -> Support {
-        let mut support = Support::default();
-        if self.common.has(capability) {
-            return support;
-        }
-        for peer in self.view.iter().filter(|peer| **peer != self.me) {
-            let known = self.known.get(peer);
-            let has = known.and_then(|known| known.capabilities).map(|theirs| theirs.has(capability));
-            match (known.map_or(Announcement::Nothing, |known| known.announced), has) {
-                (Announcement::NotOpen | Announcement::Differs { .. }, _) | (_, Some(true)) => {}
-                (Announcement::Open { .. }, Some(false)) => support.lacking.push(peer.clone()),
-                (Announcement::Open { .. } | Announcement::Nothing, _) => support.unknown.push(peer.clone()),
-            }
-        }
-        support
-    }
-
-    /// Returns `Ok(true)` if every participant has been upgraded, and `Ok(false)` while that is unknown.
-    ///
-    /// # Errors
-    /// [`CacheError::NeedsUpgrade`], which names `feature`, if a participant runs release 0.1.0.
-    pub(super) fn is_upgraded(&self, feature: &str) -> Result<bool, CacheError> {
-        let support = self.support(Capability::CacheCommands);
-        if support.lacking.is_empty() {
-            return Ok(support.unknown.is_empty());
-        }
-        let nodes = support.lacking.into_iter().map(|peer| peer.node).collect();
-        Err(CacheError::NeedsUpgrade { feature: feature.into(), nodes })
     }
 
     /// Returns this node's opening number.
@@ -411,7 +337,6 @@ impl Peers {
         let view = &self.view;
         self.lingering.retain(|peer, _| !view.contains(peer));
         self.prune_departed();
-        self.update_common();
         true
     }
 
@@ -422,13 +347,6 @@ impl Peers {
         }
     }
 
-    /// Recomputes the capabilities that all nodes in the view are known to have.
-    fn update_common(&mut self) {
-        let of = |peer| self.known.get(peer).and_then(|known| known.capabilities).unwrap_or_default();
-        let others = self.view.iter().filter(|peer| **peer != self.me);
-        self.common = others.map(of).fold(Capabilities::current(), Capabilities::intersection);
-    }
-
     /// Drops the state of the peers that are neither connected nor in the view.
     fn prune_departed(&mut self) {
         let view = &self.view;
@@ -436,7 +354,12 @@ impl Peers {
     }
 
     /// Records that a link is up. Returns the `Hello` to send if the link is new.
-    pub(super) fn handle_up(&mut self, peer: &Peer, config: &CacheConfig) -> Option<CacheMessage> {
+    pub(super) fn handle_up(
+        &mut self,
+        peer: &Peer,
+        zone: Option<&Zone>,
+        config: &CacheConfig,
+    ) -> Option<CacheMessage> {
         // The node has reconnected, possibly in a later incarnation, so stop waiting for it.
         self.lingering.retain(|lingering, _| lingering.node != peer.node);
         let known = self.known.entry(peer.clone()).or_default();
@@ -444,27 +367,13 @@ impl Peers {
             return None;
         }
         known.link = true;
+        known.zone = zone.cloned();
         Some(self.hello(config.terms(), false))
     }
 
-    /// Records the zone of this node or of a known peer.
-    pub(super) fn set_zone(&mut self, peer: &Peer, zone: Option<Zone>) {
-        if *peer == self.me {
-            self.zone = zone;
-        } else if let Some(known) = self.known.get_mut(peer) {
-            known.zone = zone;
-        }
-    }
-
-    /// Records the capabilities of a known peer. Returns `true` if they are new.
-    pub(super) fn handle_capabilities(&mut self, peer: &Peer, capabilities: Capabilities) -> bool {
-        let mut are_new = false;
-        if let Some(known) = self.known.get_mut(peer) {
-            are_new = known.capabilities.is_none();
-            known.capabilities = Some(capabilities);
-        }
-        self.update_common();
-        are_new
+    /// Records the zone of this node.
+    pub(super) fn set_zone(&mut self, zone: Option<&Zone>) {
+        self.zone = zone.cloned();
     }
 
     /// Records that a link is down, and returns `true` if the peer was up. Its announcement remains valid
@@ -480,7 +389,6 @@ impl Peers {
         known.link = false;
         known.has_our_hello = false;
         known.hello_acked = false;
-        known.deferred = None;
         known.unmarked_answer = None;
         self.prune_departed();
         was_up
@@ -496,25 +404,16 @@ impl Peers {
 
     /// Builds this node's `Hello`. `heard` tells the receiver that its own `Hello` has arrived.
     fn hello(&self, terms: CacheTerms, heard: bool) -> CacheMessage {
-        let terms = self.marked(terms);
+        let terms = marked(terms);
         CacheMessage::Hello { terms, shards: self.shards, life: self.opening, draining: self.draining, heard }
     }
 
-    /// Records whether the peer's options match, and advances the handshake. A `Hello` that differs only in size limits
-    /// is deferred until the peer's capabilities show whether that is allowed.
-    pub(super) fn handle_hello(&mut self, from: &Peer, hello: Hello, config: &CacheConfig) -> PeerUpdate {
+    /// Records whether the peer's options match, and advances the handshake.
+    fn handle_screened_hello(&mut self, from: &Peer, hello: Hello, config: &CacheConfig) -> PeerUpdate {
         let mut outcome = PeerUpdate::default();
-        let mut disagreement = self.disagreement(from, &hello, config);
-        let only_limits = hello.shards == self.shards && config.differs_only_in_limits(&hello.terms);
-        if only_limits && self.tolerates_other_limits(from, hello.opening) {
-            disagreement = self.format_mismatch(from, config);
-        }
+        let disagreement = self.disagreement(from, &hello, config);
         let reply = self.hello(config.terms(), true);
         let Some(known) = self.known.get_mut(from) else { return outcome };
-        if only_limits && known.capabilities.is_none() {
-            known.deferred = Some(hello);
-            return outcome;
-        }
         self.met_participant |= disagreement.is_none();
         self.met_mismatch |= disagreement.is_some();
         let was_up = known.is_up();
@@ -544,20 +443,8 @@ impl Peers {
         outcome
     }
 
-    /// Returns `true` if the peer may participate with other size limits. Release 0.1.0 refuses such a peer,
-    /// so while a node of that release has the cache open, the others refuse it too and all agree on the
-    /// participants.
-    fn tolerates_other_limits(&self, peer: &Peer, opening: u32) -> bool {
-        let is_old = |known: &PeerState| {
-            known.announced.opening().is_some()
-                && known.capabilities.is_some_and(|theirs| !theirs.has(Capability::CacheHeals))
-        };
-        self.opening_of(peer) == Some(opening)
-            || (self.has(peer, Capability::CacheHeals) == Some(true) && !self.known.values().any(is_old))
-    }
-
-    /// Returns the conflict that keeps the sender from participating: in the number of shards, the options or the data
-    /// format.
+    /// Returns the conflict that keeps the sender from participating: in the number of shards or in the options.
+    /// Size limits may differ, so that a rolling restart can change them.
     fn disagreement(&self, from: &Peer, hello: &Hello, config: &CacheConfig) -> Option<CacheError> {
         if hello.shards != self.shards {
             return Some(CacheError::ConfigMismatch {
@@ -568,7 +455,10 @@ impl Peers {
                 peer: from.clone(),
             });
         }
-        config.agrees_with(&hello.terms, from).err().or_else(|| self.format_mismatch(from, config))
+        if config.differs_only_in_limits(&hello.terms) {
+            return None;
+        }
+        config.agrees_with(&hello.terms, from).err()
     }
 
     /// Notes that the peer's `Hello` is held back. An earlier `NotOpen` is outdated, so its status is unknown again.
@@ -586,7 +476,6 @@ impl Peers {
         let down = known.is_up();
         let changed = known.announced != Announcement::NotOpen;
         known.announced = Announcement::NotOpen;
-        known.deferred = None;
         known.has_our_hello = false;
         known.hello_acked = false;
         PeerUpdate { down, changed, ended: changed && known.was_up, ..PeerUpdate::default() }
@@ -605,14 +494,9 @@ impl Peers {
 
 // Commands.
 impl Peers {
-    /// Marks this node as draining. Returns the messages that announce it.
+    /// Marks this node as draining. Returns an updated `Hello` for each peer whose `Hello` we have acknowledged.
     pub(super) fn drain(&mut self, config: &CacheConfig) -> Vec<(Peer, CacheMessage)> {
         self.draining = true;
-        self.greet_again(config)
-    }
-
-    /// Returns an updated `Hello` for each peer whose `Hello` we have acknowledged.
-    fn greet_again(&self, config: &CacheConfig) -> Vec<(Peer, CacheMessage)> {
         let hello = self.hello(config.terms(), true);
         let greeted = self.known.iter().filter(|(_, known)| known.link && known.hello_acked);
         greeted.map(|(peer, _)| (peer.clone(), hello.clone())).collect()
@@ -643,49 +527,28 @@ mod tests {
         Peer::new(NodeId::new(name).unwrap(), Incarnation::new(incarnation).unwrap())
     }
 
-    // Catches: taking a peer that has not answered for an old one, and forgetting an answer with its link.
+    // Catches: taking a member without a link for a known one, and forgetting a member with its link.
     #[test]
-    fn support_separates_old_peers_from_those_that_have_not_answered() {
-        let [me, new, old, silent] = ["a", "b", "c", "d"].map(|name| peer(name, 1));
-        let config = CacheConfig::new("users");
+    fn a_member_counts_as_reached_from_its_first_link() {
+        let [me, other] = ["a", "b"].map(|name| peer(name, 1));
         let mut peers = Peers::new(me.clone(), 1, 1);
-        peers.handle_view(&[me, new.clone(), old.clone(), silent.clone()], true);
-        for peer in [&new, &old, &silent] {
-            peers.handle_up(peer, &config);
-            let hello = Hello { terms: config.terms(), shards: 1, opening: 1, draining: false, heard: true };
-            peers.handle_hello(peer, hello, &config);
-        }
-        assert!(peers.handle_capabilities(&new, Capabilities::current()));
-        assert!(peers.handle_capabilities(&old, Capabilities::default()));
-        peers.handle_down(&new, Duration::ZERO);
-        let support = peers.support(Capability::CacheSkipsUnknown);
-        assert_eq!(support, Support { lacking: vec![old.clone()], unknown: vec![silent.clone()] });
-        peers.handle_not_open(&old);
-        peers.handle_capabilities(&silent, Capabilities::current());
-        assert!(peers.support(Capability::CacheSkipsUnknown).is_unanimous());
+        peers.handle_view(&[me, other.clone()], true);
+        assert!(!peers.has_reached_all());
+        peers.handle_up(&other, None, &CacheConfig::new("users"));
+        peers.handle_down(&other, Duration::ZERO);
+        assert!(peers.has_reached_all());
     }
 
-    // Catches: sharing data with a node of release 0.1.0 that refuses this node's size limit, or with a peer
-    // that such a node refuses.
     #[test]
-    fn other_size_limits_are_accepted_only_among_upgraded_nodes() {
-        let [me, other, third] = ["a", "b", "c"].map(|name| peer(name, 1));
+    fn a_peer_with_another_size_limit_participates() {
+        let [me, other] = ["a", "b"].map(|name| peer(name, 1));
         let config = CacheConfig::new("users");
-        let (new, old) = (Capabilities::current(), Capabilities::default());
-        let hello = |terms| Hello { terms, shards: 1, opening: 1, draining: false, heard: true };
-        for (of_other, of_third, accepted) in [(new, new, true), (old, new, false), (new, old, false)] {
-            let mut peers = Peers::new(me.clone(), 1, 1);
-            peers.handle_up(&third, &config);
-            peers.handle_capabilities(&third, of_third);
-            peers.handle_hello(&third, hello(config.terms()), &config);
-            peers.handle_up(&other, &config);
-            let early = peers.handle_hello(&other, hello(config.clone().max_record_len(99).terms()), &config);
-            assert!(early.reply.is_none() && early.mismatch.is_none() && !early.up);
-            peers.handle_capabilities(&other, of_other);
-            let deferred = peers.known.get_mut(&other).unwrap().deferred.take().unwrap();
-            let update = peers.handle_hello(&other, deferred, &config);
-            assert_eq!((update.up, update.mismatch.is_none()), (accepted, accepted));
-        }
+        let mut peers = Peers::new(me, 1, 1);
+        peers.handle_up(&other, None, &config);
+        let terms = marked(config.clone().max_record_len(99).terms());
+        let hello = Hello { terms, shards: 1, opening: 1, draining: false, heard: true };
+        let update = peers.handle_hello(&other, hello, &config);
+        assert!(update.up && update.mismatch.is_none());
     }
 
     // Catches: immediately forgetting a node whose link failed before it entered the view.
@@ -698,7 +561,7 @@ mod tests {
             let mut peers = Peers::new(me.clone(), 1, 1);
             peers.handle_view(std::slice::from_ref(&me), true);
             assert!(peers.is_complete(), "no node is joining");
-            peers.handle_up(&joiner, &config);
+            peers.handle_up(&joiner, None, &config);
             peers.handle_down(&joiner, second);
             assert!(!peers.is_complete(), "the joining node may reconnect");
             peers
@@ -711,11 +574,11 @@ mod tests {
         peers.handle_view(&[me.clone(), joiner.clone()], true);
         assert_eq!(peers.next_wake(), None, "the view now tracks the node");
         let mut peers = begun();
-        peers.handle_up(&peer("b", 2), &config);
+        peers.handle_up(&peer("b", 2), None, &config);
         assert_eq!(peers.next_wake(), None, "a later incarnation has connected");
         let mut peers = begun();
-        peers.handle_up(&joiner, &config);
-        peers.handle_up(&peer("b", 2), &config);
+        peers.handle_up(&joiner, None, &config);
+        peers.handle_up(&peer("b", 2), None, &config);
         peers.handle_down(&joiner, second);
         assert_eq!(peers.next_wake(), None, "a later incarnation connected before the old link failed");
     }

@@ -12,7 +12,6 @@ use crate::cache::{CacheConfig, PartitionId, Version};
 use crate::record;
 use crate::tests::golden::cache::{decode, encode, epoch, first_record, options};
 use crate::tests::golden::{check, check_postcard, peer};
-use crate::wire::capabilities::Capabilities;
 
 /// A put has a compact form. The delete stands for all other writes.
 #[test]
@@ -71,8 +70,7 @@ fn the_hash_of_the_participants() {
     let config = Arc::new(CacheConfig::default().partitions(1));
     let mut nodes = peers.clone().map(|me| CacheNode::new(me, config.clone(), Shard::ALL, 1, now));
     for (node, other) in nodes.iter_mut().zip(peers.iter().rev()) {
-        node.handle_peer_up(other, now);
-        node.handle_capabilities(other, Capabilities::current(), now);
+        node.handle_peer_up(other, None, now);
         node.handle_view(&peers, true, now);
     }
     let mut hash = None;

@@ -1,7 +1,6 @@
 //! The test network's adapter for [`CacheNode`], and shared helpers.
 //!
-//! The adapter calls the same entry points as the driver, and passes messages through the real codec. The
-//! node named "old" announces the capabilities of release 0.1.0, and all others those of this release.
+//! The adapter calls the same entry points as the driver, and passes messages through the real codec.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,8 +45,6 @@ pub(super) struct Nodes {
     view: Vec<Peer>,
     /// The offset of each node's clock from the network's. Set it before opening the cache on that node.
     ahead: BTreeMap<Peer, Duration>,
-    /// If true, nodes learn their peers' capabilities only in [`Net::learn_capabilities`].
-    pub(super) delay_capabilities: bool,
     pub(super) last_ticket: u64,
     done: BTreeMap<u64, Answer>,
     pub(super) events: Vec<(Peer, CacheEvent)>,
@@ -73,11 +70,10 @@ impl Adapter for Nodes {
     }
 
     fn link_changed(net: &mut Net, me: &Peer, other: &Peer, up: bool) {
-        let input = if up { CacheNode::handle_peer_up } else { CacheNode::handle_peer_down };
-        net.with(me.node.as_str(), |node, now| input(node, other, now));
-        if up && !net.delay_capabilities {
-            net.tell_capabilities(me, other);
-        }
+        net.with(me.node.as_str(), |node, now| match up {
+            true => node.handle_peer_up(other, None, now),
+            false => node.handle_peer_down(other, now),
+        });
     }
 
     fn poll_timeout(&self, node: &CacheNode) -> Option<Duration> {
@@ -114,21 +110,6 @@ impl Net {
         if view.contains(&me) {
             self.with(name, |node, now| node.handle_view(&view, true, now));
         }
-    }
-
-    fn tell_capabilities(&mut self, me: &Peer, of: &Peer) {
-        // An old node neither has a capability nor uses those of its peers.
-        let is_old = [me, of].contains(&&peer("old"));
-        let has = if is_old { Capabilities::default() } else { Capabilities::current() };
-        self.with(me.node.as_str(), |node, now| node.handle_capabilities(of, has, now));
-    }
-
-    /// Tells every node the capabilities of its peers, and runs for a second.
-    pub(super) fn learn_capabilities(&mut self) {
-        for me in self.peers() {
-            self.linked(&me).iter().for_each(|other| self.tell_capabilities(&me, other));
-        }
-        self.run_for(SECOND);
     }
 
     fn clock(&self, me: &Peer) -> Duration {
@@ -193,8 +174,6 @@ impl Net {
             match output {
                 Output::Send { to, lane, message } => {
                     let (message, _) = Message::decode(&encode(&message)).unwrap();
-                    let known = to != peer("old") || message.clone().into_base().is_some();
-                    assert!(known, "sent to an old node: {message:?}");
                     self.sent.push((me.clone(), to.clone(), message.clone()));
                     self.send(&me, &to, lane, message);
                 }
@@ -203,7 +182,6 @@ impl Net {
                 }
                 Output::Effect(CacheEffect::Event(event)) => self.events.push((me.clone(), event)),
                 Output::Effect(CacheEffect::Changed) => {}
-                Output::Effect(send @ CacheEffect::Send { .. }) => panic!("the driver ignores {send:?}"),
             }
         }
         result

@@ -86,7 +86,6 @@ impl Cluster {
             Output::Effect(effect) => effect,
         };
         match effect {
-            CacheEffect::Send { .. } => broken("codec", format!("the driver would drop {effect:?}")),
             CacheEffect::Done { ticket, result } if ticket >= FIRST_OWN_TICKET => {
                 self.completions.push((ticket, self.now, result));
                 Ok(())

@@ -93,8 +93,6 @@ pub fn run_with_expiry(options: &RunOptions) -> Result<ExpiryTally, Violation> {
     catch_panic(|| {
         let mut random = Random::new(options.seed);
         let mut setup = setup(options, &mut random);
-        // A cache with an old node refuses a time to live.
-        setup.mixed = false;
         let max_memory = if options.seed % 2 == 1 { Some(1 << 20) } else { None };
         setup.config = Arc::new(CacheConfig::clone(&setup.config).max_memory(max_memory));
         let mut cluster = Cluster::new(setup);
@@ -153,9 +151,6 @@ impl Cluster {
             Ok(mode) => {
                 let number = self.oracle.next_record();
                 let ttl = TTLS[random.below(TTLS.len())];
-                if ttl.is_some() && !self.switch_format(place)? {
-                    return Ok(());
-                }
                 let op =
                     self.oracle.begin(Op::new(place, partition.get(), 0, OpKind::Put(vec![(key, number)])));
                 self.oracle.abandon(op);
@@ -176,16 +171,6 @@ impl Cluster {
         let ticket = FIRST_OWN_TICKET + calls.all.len() as u64;
         calls.all.push(call);
         self.submit(place, ticket, partition, operation.into(), options)
-    }
-
-    /// Switches a node to the data format with deadlines, as the driver does before a put with a time to live.
-    /// Returns false if the node may not switch yet.
-    fn switch_format(&mut self, place: usize) -> Result<bool, Violation> {
-        let may = self.slots[place].nodes.iter().all(|node| node.may_switch_format("expiry") == Ok(true));
-        if may {
-            self.input(place, CacheNode::switch_format)?;
-        }
-        Ok(may)
     }
 
     fn check_replies(&mut self, calls: &mut Calls) -> Checked {

@@ -31,8 +31,8 @@ use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Output, 
 use crate::cache::operation::{Command, Operation, Options, Outcome, ReadCommand, ReadOp, Reply, WriteOp};
 use crate::cache::replica::{Budget, CacheEvent, OwnerState, ReplicaMessage, Rules};
 use crate::cache::{
-    CacheConfig, CacheError, Epoch, LossPolicy, PartitionId, ReadMode, Record, RecordPattern, Store, Term,
-    Version, WriteMode,
+    CacheConfig, CacheError, Epoch, PartitionId, ReadMode, Record, RecordPattern, Store, Term, Version,
+    WriteMode,
 };
 use crate::config::Zone;
 use crate::ring::{Ring, RingConfig};
@@ -40,8 +40,6 @@ use crate::testing::kit::{Checked, End};
 use crate::testing::oracle::Violation;
 use crate::transport::Lane;
 use crate::types::{Incarnation, NodeId, Peer};
-use crate::wire::capabilities::Capabilities;
-use crate::wire::capabilities::Capability;
 
 /// The time after which the transport drops a blocked link.
 const BLOCKED_LINK_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -73,10 +71,6 @@ pub(super) struct Setup {
     pub(super) delay: u64,
     /// The largest random delay between a link report and the view change, in milliseconds.
     pub(super) view_delay: u64,
-    /// Whether every second place runs release 0.1.0.
-    pub(super) mixed: bool,
-    /// Whether every second place reports the capabilities of release 0.1.1.
-    pub(super) beside_previous: bool,
     /// Whether clocks drift by up to 3%, one frame in 50 is up to 200 ms late, and one broken link in three is
     /// detected up to 2.2 s late.
     pub(super) erratic: bool,
@@ -103,8 +97,6 @@ impl Setup {
             padding: 0,
             delay: 8,
             view_delay: 250,
-            mixed: false,
-            beside_previous: false,
             erratic: false,
             oracle_knows_writes: true,
             rules,
@@ -178,7 +170,6 @@ impl Slot {
 enum Event {
     Connect(usize, usize),
     Up { at: usize, of: usize, session: u32 },
-    Learn { at: usize, of: usize, session: u32 },
     Down { at: usize, of: usize, session: u32 },
     Suspect { from: usize, to: usize, session: u32 },
     Deliver { from: usize, to: usize, lane: usize, session: u32 },
@@ -418,21 +409,11 @@ impl Cluster {
 
     /// Returns the zone of `peer`, which is an incarnation of the node at `place`.
     fn zone(&self, place: usize, peer: &Peer) -> Option<Zone> {
-        if !self.knows_zones(place) {
-            return None;
-        }
         Zone::new(&super::zone_of(self.setup.zone_seed, place, peer.incarnation.get())?).ok()
-    }
-
-    fn knows_zones(&self, place: usize) -> bool {
-        self.setup.capabilities(place).has(Capability::Zones)
     }
 
     /// Reorders `places`: the first of each zone, then the second of each, and so on.
     fn interleave_zones(&self, places: Vec<usize>) -> Vec<usize> {
-        if (0..self.len()).any(|place| self.is_open(place) && !self.knows_zones(place)) {
-            return places;
-        }
         let mut seen = Vec::new();
         let mut ranked = Vec::new();
         for place in places {

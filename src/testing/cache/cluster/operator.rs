@@ -9,25 +9,6 @@ impl Setup {
     pub(in crate::testing::cache) fn is_strong(&self) -> bool {
         self.config.write_mode == WriteMode::Strong
     }
-
-    /// True if this place stands for a node of release 0.1.0: it has no capabilities, and uses none of its peers.
-    pub(super) fn is_released(&self, place: usize) -> bool {
-        self.mixed && place % 2 == 1
-    }
-
-    /// Returns the capabilities that a place reports.
-    pub(super) fn capabilities(&self, place: usize) -> Capabilities {
-        match place % 2 {
-            1 if self.mixed => Capabilities::default(),
-            1 if self.beside_previous => Capabilities::decode(&[0xaf, 0x4e]),
-            _ => Capabilities::current(),
-        }
-    }
-
-    /// True if a partition continues by itself once all its missing owners have restarted.
-    pub(in crate::testing::cache) fn heals(&self) -> bool {
-        self.config.continues_after_loss() && !self.mixed
-    }
 }
 
 impl Cluster {
@@ -81,22 +62,11 @@ impl Cluster {
         // A `Strong` cache also continues when its consensus group is replaced.
         let by_itself = match setup.is_strong() {
             true => kind == Kind::Wild,
-            false => {
-                kind != Kind::Whole
-                    && (setup.config.continues_after_loss() || is_rescue)
-                    && !self.wants_released(place, partition)
-            }
+            false => kind != Kind::Whole && (setup.config.continues_after_loss() || is_rescue),
         };
         if by_itself || self.loss_accepted.contains(&partition.get()) {
             return Ok(());
         }
         broken("loss policy", format!("n{place} gives up data of partition {partition}, without {missing:?}"))
-    }
-
-    /// True if a node of release 0.1.0 is among the owners that this node's ring assigns to the partition.
-    fn wants_released(&self, place: usize, partition: PartitionId) -> bool {
-        let wanted = self.status(place, partition).map(|status| status.wanted).unwrap_or_default();
-        let is_wanted = |other: usize| wanted.iter().any(|peer| peer.node == self.slots[other].id);
-        (0..self.len()).any(|other| self.setup.is_released(other) && is_wanted(other))
     }
 }

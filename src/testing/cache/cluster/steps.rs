@@ -112,16 +112,12 @@ impl Cluster {
         self.slots[place].draining = false;
         let now = self.local(place);
         let of = self.setup.shards;
-        let config = match self.setup.is_released(place) {
-            true => Arc::new(CacheConfig::clone(&self.setup.config).loss_policy(LossPolicy::Wait)),
-            false => self.setup.config.clone(),
-        };
         let budget = Budget::default();
         let node = |index: u32| {
             let seed = xxh3_64_with_seed(me.to_string().as_bytes(), self.setup.seed ^ u64::from(index));
             let shard = Shard { index, of };
-            let mut node = CacheNode::new(me.clone(), config.clone(), shard, seed, now);
-            node.set_zone(&me, self.zone(place, &me).as_ref());
+            let mut node = CacheNode::new(me.clone(), self.setup.config.clone(), shard, seed, now);
+            node.set_zone(self.zone(place, &me).as_ref());
             node.within(budget.clone(), usize::MAX).with_rules(self.setup.rules)
         };
         self.slots[place].nodes = (0..of).map(node).collect();
@@ -131,9 +127,7 @@ impl Cluster {
                 link.ends[side] == End::Up
             };
             if up {
-                let peer = self.session_peer(place, other);
-                self.input(place, |node, now| node.handle_peer_up(&peer, now))?;
-                self.learn_later(place, other);
+                self.introduce(place, other)?;
             }
         }
         self.report_view(place)

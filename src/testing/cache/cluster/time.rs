@@ -47,7 +47,6 @@ impl Cluster {
         let resumes = match event {
             Event::Connect(a, b) => self.slots[a].paused_until.max(self.slots[b].paused_until),
             Event::Up { at, .. }
-            | Event::Learn { at, .. }
             | Event::Down { at, .. }
             | Event::Suspect { to: at, .. }
             | Event::Deliver { to: at, .. }
@@ -68,18 +67,6 @@ impl Cluster {
                         true => self.never_up(at, of)?,
                         false => self.report_up(at, of)?,
                     }
-                }
-            }
-            Event::Learn { at, of, session } => {
-                let (link, side) = self.links.link(at, of);
-                if link.session == session && link.ends[side] == End::Up {
-                    let peer = self.session_peer(at, of);
-                    let theirs = self.setup.capabilities(of).intersection(self.setup.capabilities(at));
-                    let zone = self.zone(of, &peer);
-                    self.input(at, |node, now| {
-                        node.set_zone(&peer, zone.as_ref());
-                        node.handle_capabilities(&peer, theirs, now);
-                    })?;
                 }
             }
             Event::Down { at, of, session } => {
@@ -162,17 +149,16 @@ impl Cluster {
         let peer = self.session_peer(at, of);
         self.note(|| format!("n{at} sees {peer} up"));
         self.view_later(at, of, 1);
-        self.input(at, |node, now| node.handle_peer_up(&peer, now))?;
-        self.learn_later(at, of);
+        self.introduce(at, of)?;
         self.resume(of, at);
         Ok(())
     }
 
-    /// Schedules the peer's answer to the request for its capabilities, which races with its `Hello`.
-    pub(super) fn learn_later(&mut self, at: usize, of: usize) {
-        let session = self.links.link(at, of).0.session;
-        let delay = 1 + self.draw(21, at, of, session.into(), 2 * self.setup.delay + 20);
-        self.later(delay, Event::Learn { at, of, session });
+    /// Tells the shards of `at` of their link to `of`, and of that peer's zone.
+    pub(super) fn introduce(&mut self, at: usize, of: usize) -> Checked {
+        let peer = self.session_peer(at, of);
+        let zone = self.zone(of, &peer);
+        self.input(at, |node, now| node.handle_peer_up(&peer, zone.as_ref(), now))
     }
 
     /// Ends a session that was cut before `at` saw it up.
@@ -398,9 +384,6 @@ impl Cluster {
         };
         if target == from {
             return broken("address", format!("n{from} sends to itself: {message:?}"));
-        }
-        if self.setup.is_released(target) && message.clone().into_base().is_none() {
-            return broken("codec", format!("n{from} sends a new message to release 0.1.0: {message:?}"));
         }
         let known = self.session_peer(from, target) == *to;
         let mut body = BodyWriter::with_capacity(64);

@@ -1,8 +1,8 @@
 //! The conversion between typed keys and values and the terms that store them.
 //!
 //! A value is stored as its term if reading that back yields the same value, and otherwise *packed*: as
-//! MessagePack in the term `{nil: ("muster/msgpack", bytes)}`. Release 0.1.0 fails to read that term as any
-//! ordinary type, because no field name or string key is nil.
+//! MessagePack in the term `{nil: ("muster/msgpack", bytes)}`. No ordinary type can be read from that term,
+//! because no field name or string key is nil.
 //!
 //! # Invariants
 //! * An encoding is chosen only after the value has been read back from it. The types need not implement `PartialEq`,

@@ -168,7 +168,7 @@ fn golden_bytes_of_a_packed_key() {
     );
 }
 
-// Catches: a tag that release 0.1.0 reads as a byte vector, or as a struct of defaults.
+// Catches: a tag that can be read as a byte vector, or as a struct of defaults.
 #[test]
 fn the_old_decoder_rejects_a_packed_value() {
     #[derive(Debug, Deserialize)]

@@ -60,15 +60,12 @@ fn add(net: &mut Net, name: &str) {
     net.set_view(view);
 }
 
-/// Replaces each node of the latest view with one of another name, whose capabilities arrive late.
+/// Replaces each node of the latest view with one of another name.
 fn roll_out(net: &mut Net) {
     for old in net.view.clone() {
         let old = old.node.as_str();
-        net.delay_capabilities = true;
         add(net, &format!("next-{old}"));
-        net.run_for(SECOND);
-        net.delay_capabilities = false;
-        net.learn_capabilities();
+        net.run_for(SECOND * 2);
         net.with(old, |node, now| node.drain(now));
         net.run_for(SECOND * 5);
         assert!(net.node(old).is_drained());
@@ -225,15 +222,12 @@ fn a_backup_passes_a_restart_on_to_its_primary() {
 // Catches: a successor's notice that is ignored, or overtakes that of the defunct group; forgetting earlier groups.
 #[test]
 fn one_link_to_a_successor_fences_a_former_primary() {
-    for (seed, replacements, has_late_capabilities) in [(1, 1, false), (2, 1, true), (3, 2, true)] {
+    for (seed, replacements) in [(1, 1), (2, 1), (3, 2)] {
         let (mut net, primary) = cluster(seed);
         restart_without_owners(&mut net);
         let survivors = Vec::from_iter((0..replacements).map(|round| replace_group(&mut net, round)));
-        net.delay_capabilities = has_late_capabilities;
         net.link(&survivors[replacements - 1], &primary);
-        net.run_for(SECOND / 10);
-        net.delay_capabilities = false;
-        net.learn_capabilities();
+        net.run_for(SECOND + SECOND / 10);
         assert_loses_no_write(&mut net, &primary);
     }
 }
@@ -279,15 +273,12 @@ fn owners_that_have_missed_two_groups_and_a_rollout_rejoin_with_their_data() {
 
 // Catches: a notice that waits for the next renewal of the leases.
 #[test]
-fn a_notice_follows_late_capabilities_at_once() {
+fn a_notice_follows_a_new_link_at_once() {
     let (mut net, primary) = cluster(1);
     let learner = restart_without_owners(&mut net);
-    net.delay_capabilities = true;
     net.sent.clear();
     net.link(learner, &primary);
-    net.run_for(SECOND / 10);
-    assert!(!has_sent_notice(&net));
-    net.tell_capabilities(&peer(learner), &peer(&primary));
+    net.run_for(Duration::from_millis(1));
     assert!(has_sent_notice(&net));
 }
 
