@@ -29,9 +29,9 @@
 //! its turn by such a tenth needs no other. While actors stop within 10 ms and their turns last under 250 ms, a drain also
 //! grows to 1,024 turns. A node that is cut off stops all actors at once.
 //!
-//! States are encoded and decoded outside these time limits, on the library's own threads: for each kind of actor, one
-//! while that is quick, and otherwise up to 32 or one for each core. They never wait for Tokio's blocking pool. One task
-//! in that pool waits for them instead, which keeps the paused clock of a test from advancing meanwhile.
+//! States are encoded and decoded outside these time limits, on the library's own threads: for each kind of actor, up
+//! to 32 or one for each core. They never wait for the blocking pool of the application's runtime. One task in that
+//! pool waits for them instead, which keeps the paused clock of a test from advancing meanwhile.
 //!
 //! # Splits
 //!

@@ -278,21 +278,16 @@
 pub(crate) mod api;
 pub mod config;
 #[cfg(feature = "consensus")]
-#[doc(hidden)]
-pub mod consensus;
+pub(crate) mod consensus;
 pub(crate) mod driver;
 pub mod error;
 pub(crate) mod kind;
-#[doc(hidden)]
-pub mod node;
-#[doc(hidden)]
-pub mod operation;
+pub(crate) mod node;
+pub(crate) mod operation;
 pub mod partition;
 pub mod pattern;
-#[doc(hidden)]
-pub mod replica;
-#[doc(hidden)]
-pub mod store;
+pub(crate) mod replica;
+pub(crate) mod store;
 pub mod term;
 pub mod version;
 
@@ -303,25 +298,13 @@ pub use crate::cache::api::{
 pub use crate::cache::driver::{CacheEvents, CacheStats};
 pub use config::{CacheConfig, LossPolicy, ReadMode, Table, WriteMode};
 pub use error::{Applied, CacheError, Found};
-#[doc(inline)]
 pub use node::{PartitionStatus, Readiness};
 pub use partition::PartitionId;
 pub use pattern::{Pattern, PatternError, RecordPattern, var};
-#[doc(inline)]
 pub use replica::{CacheEvent, OwnerState};
-#[doc(inline)]
 pub use store::Loser;
 pub use term::{MAX_TERM_DEPTH, Record, Term, TermError, from_term, to_term};
 pub use version::{Epoch, Version};
-
-// Only the hidden modules use these in their signatures. They remain public for compatibility.
-#[doc(hidden)]
-pub use self::{
-    config::CacheTerms,
-    operation::{Operation, Options, Outcome, ReadOp, Reply, WriteOp},
-    store::{Entry, Store, Write},
-    version::{Lineage, MAX_LINEAGE},
-};
 
 #[cfg(test)]
 mod tests {

@@ -84,8 +84,7 @@ impl fmt::Debug for Version {
 
 /// The number of epochs that a [`Lineage`] retains. Replicas that diverged before the oldest retained epoch
 /// are treated as having no common history.
-#[doc(hidden)]
-pub const MAX_LINEAGE: usize = 64;
+pub(crate) const MAX_LINEAGE: usize = 64;
 
 /// The epoch history of a replica: its epochs in ascending order, each with its **base**, the last write
 /// before that epoch.

@@ -16,7 +16,6 @@ use super::session::Session;
 use crate::transport::Frame;
 use crate::types::{Peer, VisitGroups};
 use crate::wire::calls::{Declined, Service};
-use crate::wire::capabilities::Capabilities;
 
 /// The data that extensions have not handed over to other nodes, by cache name.
 #[derive(Debug, Default)]
@@ -83,10 +82,6 @@ pub(crate) trait Extension: Any + Send + Sync {
 
     /// A session has begun. No frame of it has been delivered yet.
     fn peer_up(&self, _driver: &Arc<Driver>, _session: &Arc<Session>) {}
-
-    /// The peer has answered the request for its capabilities. Called at most once per session, from a task,
-    /// so the session may have ended meanwhile.
-    fn capabilities_learned(&self, _driver: &Arc<Driver>, _session: &Arc<Session>, _learned: Capabilities) {}
 
     /// The peer has shut down in order, and all its frames were delivered. `peer_down` follows.
     fn peer_left(&self, _driver: &Driver, _peer: &Peer) {}

@@ -36,7 +36,6 @@ impl Driver {
         for extension in self.extensions() {
             extension.peer_up(self, &session);
         }
-        super::tmp::announce(self, &session, session.capabilities().unwrap_or_default());
         session.spawn(self, "flood requests", undecodable::request_floods);
         session.spawn(self, "departures", majority::share_departures);
         session.schedule_departures();

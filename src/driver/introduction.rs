@@ -4,7 +4,7 @@
 //! | capabilities: 8 bytes | zone: postcard string, if the node has one | ignored |
 //! ```
 //!
-//! Earlier releases read only the capabilities, so every peer gets the same answer. An empty zone means none.
+//! An empty zone means none.
 
 use bytes::Bytes;
 

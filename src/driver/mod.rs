@@ -48,7 +48,6 @@ pub(crate) mod groups;
 mod inbound;
 pub(crate) mod introduction;
 mod local_deliveries;
-mod tmp;
 
 mod majority;
 pub(crate) mod member;

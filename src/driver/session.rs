@@ -108,8 +108,8 @@ impl Session {
         }
     }
 
-    pub(crate) fn capabilities(&self) -> Option<Capabilities> {
-        Some(self.introduction.capabilities)
+    pub(crate) fn capabilities(&self) -> Capabilities {
+        self.introduction.capabilities
     }
 
     /// Returns the peer's zone, if it has one.
@@ -282,10 +282,7 @@ impl Sessions {
     /// Returns the capabilities of each connected peer.
     pub(crate) fn capabilities(&self) -> BTreeMap<NodeId, Capabilities> {
         let sessions = self.all();
-        sessions
-            .iter()
-            .filter_map(|session| Some((session.peer.node.clone(), session.capabilities()?)))
-            .collect()
+        sessions.iter().map(|session| (session.peer.node.clone(), session.capabilities())).collect()
     }
 
     /// Starts a session with its tasks, and ends an earlier one with the same peer.

@@ -25,7 +25,6 @@ use crate::runtime::sync::Mutex;
 use crate::types::{Lane, Peer, VecMap, VisitGroups};
 use crate::wire::WireError;
 use crate::wire::calls::{Declined, Service};
-use crate::wire::capabilities::Capability;
 
 /// The period of [`Node::handle_tick`]. It exceeds the time that nodes normally need to agree on a failure.
 const TICK: Duration = Duration::from_secs(2);
@@ -282,9 +281,7 @@ impl Extension for Presences {
 
     fn peer_up(&self, driver: &Arc<Driver>, session: &Arc<Session>) {
         // A peer that was built without the feature has no entries, and must not become a directory.
-        let has_presence = session.capabilities().is_none_or(|all| all.has(Capability::Presence));
-        // A session with this node's own name is with a process that supersedes it or is superseded.
-        if has_presence && session.peer.node != driver.node.me().node {
+        if session.capabilities().has_presence() {
             let _ = update(driver, |state| {
                 state.add_sender(&session.peer, Some(session.clone()));
                 state.node.handle_peer_up(session.peer.clone());

@@ -48,7 +48,7 @@ pub struct Summary {
     pub connected: Vec<Peer>,
     /// The connected peers whose links are making no progress.
     pub suspect: Vec<Peer>,
-    /// The capabilities of each connected peer. A peer appears one round trip after it connects.
+    /// The capabilities of each connected peer.
     pub capabilities: BTreeMap<NodeId, Capabilities>,
     /// True once initial discovery has finished. Joins wait for this.
     pub settled: bool,

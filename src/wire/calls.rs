@@ -22,34 +22,32 @@ pub(crate) const MAX_OPEN: usize = 4096;
 /// Bodies longer than this many bytes use the bulk lane, so that they do not delay control messages.
 const MAX_CONTROL_BODY: usize = 8 << 10;
 
-/// The handler of a request. The discriminant is its number on the wire: never change one. Add a new service to
-/// [`Service::of`] too.
+/// The handler of a request. The discriminant is its number on the wire: never change one, and do not fill the
+/// gaps. Add a new service to [`Service::of`] too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Service {
     /// The nodes that have members in a group, or the group's member count on one node.
     Members = 0,
-    /// The peer's capabilities. The request states the caller's size limits. Release 0.1.0 declines it as unknown.
+    /// The peer's capabilities. The request states the caller's size limits.
     Capabilities = 1,
     /// Asks the peer to send to all nodes each of its broadcasts that waits for the caller to route it. The caller has
-    /// received a frame that it could not decode. Needs the capability `FloodsOnRequest`.
+    /// received a frame that it could not decode.
     Flood = 2,
-    /// The caller's report of those of its own broadcasts that the peer may have missed. Needs the capability
-    /// `GapReports`.
+    /// The caller's report of those of its own broadcasts that the peer may have missed.
     Gaps = 5,
-    /// The nodes that have left the caller's view. Needs the capability `CacheSplits`.
-    Departures = 6,
-    /// The peer's health and counters, for the status page. Release 0.1.0 declines it as unknown.
+    /// The peer's health and counters, for the status page.
     Status = 7,
-    /// A batch of presence messages. Needs the capability `Presence`.
+    /// A batch of presence messages. Needs the capability `presence`.
     Presence = 10,
-    /// A page of the peer's groups. Needs the capability `RoomQueries`.
+    /// A page of the peer's groups.
     Groups = 11,
-    /// A request to one of the application's handlers. Earlier releases decline it as unknown.
+    /// A request to one of the application's handlers, from a 0.1.5 peer that does not have this node's
+    /// capabilities yet.
     Requests = 13,
     /// The nodes that have left the caller's view, followed by its ballot: the nodes that it counts as voters when it
-    /// decides on the majority, and the next voters that it accepts. Needs the capability `VoterTerms`.
+    /// decides on the majority, and the next voters that it accepts.
     Ballot = 14,
-    /// Like `Requests`, with the time that the caller will wait. Needs the capability `Deadlines`.
+    /// Like `Requests`, with the time that the caller will wait.
     TimedRequests = 15,
 }
 
@@ -91,7 +89,6 @@ impl Service {
             Self::Capabilities,
             Self::Flood,
             Self::Gaps,
-            Self::Departures,
             Self::Status,
             Self::Presence,
             Self::Groups,

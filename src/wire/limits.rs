@@ -1,7 +1,6 @@
 //! The size limits that a node states in the body of its request for a peer's capabilities.
 //!
-//! Earlier releases send an empty body and ignore the one that they receive, so this needs no capability. Bytes after
-//! the known fields are ignored.
+//! Bytes after the known fields are ignored.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -9,20 +9,19 @@
 //!
 //! # Extending the protocol
 //! The version stays 1.0, and existing messages are never extended or reordered. A new message gets a new kind
-//! and is sent only to peers that have announced its capability (see `capabilities.rs`). Release 0.1.0 ignores an
-//! unknown kind on the control and bulk lanes, but acknowledges and drops one on the data lane.
+//! and is sent only to peers that have announced its capability (see `capabilities.rs`).
 //!
 //! # Untrusted input
 //! Decoding never panics and allocates at most a small multiple of the head's length: each length field is checked
 //! against the remaining bytes first.
 //!
-//! # What release 0.1.0 does with unknown input
+//! # What 0.1.5 and this release do with unknown input
 //!
-//! | a newer peer sends | a 0.1.0 node |
+//! | a newer peer sends | the node |
 //! |---|---|
-//! | a higher minor version in the envelope | drops every frame and stays `Converging` |
-//! | a new kind or an extra field on the data lane | acknowledges the frame and drops it |
-//! | an unknown cache message | drops the whole frame, with its other messages |
+//! | a higher minor version in the envelope | drops every frame, so the peer never joins |
+//! | a new kind or an extra field on the data lane | acknowledges the frame, drops it, and gives its members a gap |
+//! | an unknown cache message | drops the rest of that message's group |
 //! | an extra entry in the compared cache options | reports `ConfigMismatch` |
 //! | an extra field in the link's `Hello` | closes the connection |
 //! | an unknown kind or family on the control or bulk lane | counts and ignores it (safe) |
@@ -31,12 +30,8 @@
 //! Enum variants are encoded by position, including those of `CacheError`. A router that forwards a new message must
 //! check the capability too.
 //!
-//! A cache frame consists of length-prefixed groups of messages, and a reader skips from an unknown message to the end
-//! of its group. A message that the peer may not know must be last in its group, and may go only to a peer with
-//! `cache-skips-unknown`.
-//!
-//! Once a cache uses a new replicated feature, it must keep older nodes out with a clear error, so that they never
-//! misread data. A history instead stores its edits so that an older node reads them as missing messages.
+//! Once a cache uses a new replicated feature, it must keep the nodes that lack it out with a clear error, so that they
+//! never misread data.
 
 pub(crate) mod calls;
 pub(crate) mod capabilities;
@@ -57,14 +52,14 @@ use crate::transport::{Frame, Lane};
 
 /// The major protocol version. Nodes with different major versions refuse to link.
 pub(crate) const MAJOR: u8 = 1;
-/// The minor version. Never raise it: release 0.1.0 drops every frame with a higher one.
+/// The minor version. Never raise it: a peer drops every frame with a higher one.
 pub(crate) const MINOR: u8 = 0;
 
 const FAMILY_CONTROL: u8 = 0;
 const FAMILY_DATA: u8 = 1;
 const FAMILY_CALL: u8 = 2;
 const FAMILY_CACHE: u8 = 3;
-/// The messages of [`FAMILY_DATA`], from a sender that allows a late acknowledgement. Needs the capability `LateAcks`.
+/// The messages of [`FAMILY_DATA`], from a sender that allows a late acknowledgement.
 const FAMILY_UNHURRIED_DATA: u8 = 4;
 // The number of message kinds in each family.
 const CONTROL_KINDS: u8 = 17;

@@ -253,16 +253,10 @@ async fn a_broadcast_that_its_router_cannot_decode_is_flooded() {
 #[cfg(feature = "cache")]
 #[tokio::test(start_paused = true)]
 async fn the_neighbours_of_an_unknown_cache_message_are_handled() {
-    use muster_router::cache::CacheConfig;
-    use muster_router::cache::node::{CacheMessage, codec};
-
     let (a, b) = Scripted::start().await;
-    let config = CacheConfig::new("c");
-    let cache = a.cache(config.clone()).await.unwrap();
-    let hello =
-        CacheMessage::Hello { terms: config.terms(), shards: 16, life: 1, draining: false, heard: false };
-    let mut known = Vec::new();
-    codec::encode(&hello, &mut known).unwrap();
+    let cache = a.cache(muster_router::cache::CacheConfig::new("c")).await.unwrap();
+    // A `Hello` without options and with another number of shards. It conflicts, so it is answered at once.
+    let known = [0, 0, 8, 1, 0, 0];
     let group = |shard: u8, bytes: &[u8]| [&[shard][..], &(bytes.len() as u32).to_le_bytes(), bytes].concat();
     let body = [group(0, &known), group(0, &[0x70, 1, 2, 3]), group(1, &known)].concat();
     let head = [1, 0, 3, 0, 1, b'c'];
@@ -273,12 +267,14 @@ async fn the_neighbours_of_an_unknown_cache_message_are_handled() {
     // Each shard that received a Hello answers it.
     let mut answered = Vec::new();
     for frame in b.sent.lock().iter().filter(|frame| frame.head == head[..]) {
-        let mut rest = &frame.body[..];
+        let body = match frame.body.split_first() {
+            Some((255, block)) => lz4_flex::decompress_size_prepended(block).unwrap(),
+            _ => frame.body.to_vec(),
+        };
+        let mut rest = &body[..];
         while let Some((&[shard, a, b, c, d], after)) = rest.split_first_chunk() {
             let (messages, after) = after.split_at(u32::from_le_bytes([a, b, c, d]) as usize);
-            let is_answer =
-                |message: &CacheMessage| matches!(message, CacheMessage::Hello { heard: true, .. });
-            answered.extend(codec::decode(messages).unwrap().iter().any(is_answer).then_some(shard));
+            answered.extend((messages[0] == known[0]).then_some(shard));
             rest = after;
         }
     }

@@ -4,10 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use muster_router::cache::operation::Outcome;
-use muster_router::cache::replica::Rules;
 use muster_router::cache::{CacheConfig, PartitionId, Term, WriteMode};
-use muster_router::testing::cache::{Harness, KeyOp};
+use muster_router::testing::cache::{Harness, KeyOp, Outcome, Rules};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::{Cache, CallOptions};
 use crate::cache::driver::Turn;
-use crate::cache::operation::{CompareAndSet, Increment, Key, WriteCommand, check_table};
-use crate::cache::{Applied, CacheError, Outcome, ReadMode, Record, Term};
+use crate::cache::operation::{CompareAndSet, Increment, Key, Outcome, WriteCommand, check_table};
+use crate::cache::{Applied, CacheError, ReadMode, Record, Term};
 
 /// The result of a comparison.
 pub(super) enum Swap {

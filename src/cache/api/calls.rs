@@ -8,12 +8,9 @@ use std::time::Duration;
 
 use super::{Cache, CallOptions, Partition};
 use crate::cache::driver::{Answer, Started};
-use crate::cache::operation::{Command, Key, ReadCommand};
+use crate::cache::operation::{Command, Key, Operation, Options, Outcome, ReadCommand, Reply};
 use crate::cache::term::EncodedTerm;
-use crate::cache::{
-    Applied, CacheError, Found, Operation, Options, Outcome, PartitionId, Record, RecordPattern, Reply, Term,
-    Version,
-};
+use crate::cache::{Applied, CacheError, Found, PartitionId, Record, RecordPattern, Term, Version};
 use crate::runtime::coop;
 
 /// Maximum number of operations that one call has in flight.
@@ -342,6 +339,7 @@ pub(super) fn merge_responses(responses: Vec<PartitionResponse>) -> Result<Merge
                 error @ (CacheError::Stopped
                 | CacheError::ConfigMismatch { .. }
                 | CacheError::Config(_)
+                | CacheError::NeedsUpgrade { .. }
                 | CacheError::Pattern(_)
                 | CacheError::TooLarge { .. }),
             ) => {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::calls::{Merged, complete, merge_responses};
 use super::puts::into_chunks;
 use super::{Cache, Partition};
-use crate::cache::operation::{Command, Key, WriteCommand};
-use crate::cache::{CacheError, Found, Operation, PartitionId, Record, RecordPattern, Term, WriteOp};
+use crate::cache::operation::{Command, Key, Operation, WriteCommand, WriteOp};
+use crate::cache::{CacheError, Found, PartitionId, Record, RecordPattern, Term};
 
 impl Cache {
     /// Deletes all records that have the same key and partition value as `record`, and returns their number.

@@ -14,10 +14,10 @@ use super::{Cache, CallOptions};
 use crate::cache::driver::{Audience, Caller};
 use crate::cache::node::LOAD_LEASE;
 use crate::cache::operation::{
-    Command, CompareAndSet, Fill, Key, LeaseAction, LeaseRequest, LeaseStatus, LoadEnd, ReadCommand,
-    WriteCommand, check_table,
+    Command, CompareAndSet, Fill, Key, LeaseAction, LeaseRequest, LeaseStatus, LoadEnd, Outcome, ReadCommand,
+    Reply, WriteCommand, check_table,
 };
-use crate::cache::{Applied, CacheError, Outcome, ReadMode, Record, Reply, Term};
+use crate::cache::{Applied, CacheError, ReadMode, Record, Term};
 use crate::driver::random_seed;
 
 /// The first interval at which a node asks for a lease that another node holds.

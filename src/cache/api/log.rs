@@ -17,8 +17,8 @@ use crate::cache::node::CacheNode;
 use crate::cache::operation::log::{
     Appended, Listing, LogCommand, LogResult, Mark, changed_logs, forked_logs, head_identity, is_forked,
 };
-use crate::cache::operation::{Outcome, ReadCommand, WriteCommand};
-use crate::cache::{CacheError, Options, PartitionId, Reply, Version};
+use crate::cache::operation::{Options, Outcome, ReadCommand, Reply, WriteCommand};
+use crate::cache::{CacheError, PartitionId, Version};
 use crate::types::Peer;
 
 impl Cache {

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use super::Cache;
 use crate::cache::driver::BATCH_BYTES;
-use crate::cache::operation::scope;
-use crate::cache::{CacheError, Operation, Options, Outcome, PartitionId, Record, WriteOp};
+use crate::cache::operation::{Operation, Options, Outcome, WriteOp, scope};
+use crate::cache::{CacheError, PartitionId, Record};
 use crate::runtime::coop;
 use crate::types::sort::sort_by_key;
 

@@ -2,9 +2,9 @@
 
 use super::calls::{Merged, complete, merge_responses};
 use super::{Cache, Partition};
-use crate::cache::operation::{Key, ReadCommand, scope};
+use crate::cache::operation::{Key, Operation, Outcome, ReadCommand, ReadOp, scope};
 use crate::cache::store::{Cursor, Entry};
-use crate::cache::{CacheError, Found, Operation, Outcome, ReadOp, Record, RecordPattern, Table, Term};
+use crate::cache::{CacheError, Found, Record, RecordPattern, Table, Term};
 
 /// Bytes of records that a scan copies per acquisition of the shard's lock.
 const SCAN_BYTES: usize = 128 << 10;

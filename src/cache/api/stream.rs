@@ -7,8 +7,8 @@ use std::task::{Context, Poll, ready};
 use futures_core::Stream;
 
 use super::{Cache, Partition};
-use crate::cache::operation::{Page, ReadCommand};
-use crate::cache::{CacheError, Outcome, PartitionId, Record, RecordPattern, Term};
+use crate::cache::operation::{Outcome, Page, ReadCommand};
+use crate::cache::{CacheError, PartitionId, Record, RecordPattern, Term};
 use crate::runtime::coop;
 
 type Row = Vec<Term>;

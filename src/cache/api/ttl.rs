@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::{Cache, CallOptions};
 use crate::cache::config::check_ttl;
 use crate::cache::operation::scope::Key;
-use crate::cache::operation::{Touch, WriteCommand};
-use crate::cache::{CacheError, Outcome, Record, Term};
+use crate::cache::operation::{Outcome, Touch, WriteCommand};
+use crate::cache::{CacheError, Record, Term};
 
 /// The remaining life of a key. Returned by [`Cache::ttl`] and [`KeyValue::ttl`](super::KeyValue::ttl).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

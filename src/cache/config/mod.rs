@@ -555,8 +555,7 @@ impl CacheConfig {
     }
 
     /// Returns the options that must match on all nodes, in the form that peers exchange in their handshake.
-    #[doc(hidden)]
-    pub fn terms(&self) -> CacheTerms {
+    pub(crate) fn terms(&self) -> CacheTerms {
         CacheTerms::of(self)
     }
 
@@ -626,8 +625,7 @@ impl CacheConfig {
     ///
     /// # Errors
     /// Returns [`CacheError::ConfigMismatch`], with both values of every option that differs.
-    #[doc(hidden)]
-    pub fn agrees_with(&self, theirs: &CacheTerms, peer: &Peer) -> Result<(), CacheError> {
+    pub(crate) fn agrees_with(&self, theirs: &CacheTerms, peer: &Peer) -> Result<(), CacheError> {
         let differences = self.terms().differences(theirs);
         if differences.is_empty() {
             return Ok(());

@@ -326,17 +326,17 @@ pub enum CacheError {
     #[error("{0}; nothing was changed")]
     #[serde(skip)]
     Config(#[from] ConfigError),
-    /// The call needs a feature that some nodes of the cache lack. No call returns this error at present, because
-    /// every node that can join the cluster has all features of the cache.
+    /// This node has been started into a cluster whose release is [too old](crate::guide::upgrade#older-clusters). The
+    /// call can succeed once that cluster has been upgraded to 0.1.5.
     #[error(
         "{feature} needs a newer release on {}; nothing was changed",
         nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
     )]
     #[serde(skip)]
     NeedsUpgrade {
-        /// A description of the feature.
+        /// A description of what was asked for.
         feature: String,
-        /// The nodes that lack it.
+        /// The nodes that are older than 0.1.5.
         nodes: Vec<NodeId>,
     },
 }

@@ -484,7 +484,8 @@ mod tests {
 
     use super::super::{CacheNode, Output, Shard};
     use super::*;
-    use crate::cache::{CacheConfig, Operation, Options, ReadMode, Record};
+    use crate::cache::operation::{Operation, Options};
+    use crate::cache::{CacheConfig, ReadMode, Record};
     use crate::tests::golden::peer;
 
     const NOW: Duration = Duration::ZERO;

@@ -70,7 +70,7 @@ use super::config::{CacheConfig, ReadMode, WriteMode};
 use super::error::CacheError;
 use super::kind::CacheKind;
 use super::operation::log::eviction::{Histogram, Level};
-use super::operation::{Command, Operation, Options, ReadCommand, ReadOp, Reply, scope};
+use super::operation::{Command, Options, ReadCommand, Reply, scope};
 use super::partition::PartitionId;
 use super::replica::{Budget, CacheEvent, Coverage, OwnerState, ReplicaEffect, ReplicaMessage, Rules};
 use super::store::Store;
@@ -985,38 +985,5 @@ impl CacheNode {
     /// Returns the next output. Call it until it returns `None` after every input and command.
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         self.shared.outbox.pop()
-    }
-}
-
-// The entry points through which `tests/footprint` counts the allocations of a read.
-impl CacheNode {
-    /// Starts a basic operation on one partition. Its result follows as [`CacheEffect::Done`] with `ticket`.
-    pub fn operate(
-        &mut self,
-        ticket: u64,
-        partition: PartitionId,
-        operation: Operation,
-        options: Options,
-        now: Duration,
-    ) {
-        self.execute_command(ticket, partition, operation.into(), options, now);
-    }
-
-    /// Answers a basic read immediately, if the read mode and the session allow the local replica to do so.
-    pub fn try_read(
-        &self,
-        partition: PartitionId,
-        read: &ReadOp,
-        options: &Options,
-    ) -> Option<Result<Reply, CacheError>> {
-        self.try_command(partition, &ReadCommand::Basic(read.clone()), options)
-    }
-
-    /// Returns the next effect, and drops the messages before it.
-    pub fn poll_effect(&mut self) -> Option<CacheEffect> {
-        std::iter::from_fn(|| self.poll_output()).find_map(|output| match output {
-            Output::Send { .. } => None,
-            Output::Effect(effect) => Some(effect),
-        })
     }
 }

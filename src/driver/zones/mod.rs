@@ -37,13 +37,11 @@ impl ZoneWatch {
     }
 }
 
-/// Returns the labels of this node and of the peers that have introduced themselves.
+/// Returns the labels of this node and of its peers.
 fn labels(driver: &Driver) -> Labels {
     let mut labels = Labels::from([(driver.node.me().clone(), driver.zone.clone())]);
     for session in driver.sessions.all() {
-        if session.capabilities().is_some() {
-            labels.insert(session.peer.clone(), session.zone().cloned());
-        }
+        labels.insert(session.peer.clone(), session.zone().cloned());
     }
     labels
 }

@@ -50,15 +50,15 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::cache::replica::Rules;
 use crate::cache::{CacheConfig, LossPolicy, Table, WriteMode};
 use crate::testing::kit::{self, Checked, Simulation, catch_panic};
 use crate::testing::oracle::Violation;
 use crate::testing::sim::Random;
 
+pub use crate::cache::operation::Outcome;
+pub use crate::cache::replica::{Mutation, Rules};
 pub use cluster::expiry::{ExpiryTally, run_with_expiry};
 pub use cluster::fencing::written_behind_a_promise;
-#[doc(hidden)]
 pub use cluster::harness::{Completion, Harness, KeyOp};
 pub use oracle::{Kind, Tally};
 pub use step::{Place, ReadKind, Step, WriteKind};

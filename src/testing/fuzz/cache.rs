@@ -9,11 +9,14 @@ use super::{Input, peer};
 use crate::cache::node::codec::body::{Body, BodyWriter};
 use crate::cache::node::codec::compression::expand;
 use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Output, Shard, marked};
-use crate::cache::operation::{Command, CompareAndSet, Increment, Key, ReadCommand, Touch, WriteCommand};
-use crate::cache::store::{Cursor, SnapshotHeader};
+use crate::cache::operation::{
+    Command, CompareAndSet, Increment, Key, Operation, Options, ReadCommand, ReadOp, Touch, WriteCommand,
+    WriteOp,
+};
+use crate::cache::store::{Cursor, Entry, SnapshotHeader, Store, Write};
 use crate::cache::{
-    CacheConfig, Entry, Epoch, Operation, Options, PartitionId, ReadMode, ReadOp, Record, RecordPattern,
-    SessionToken, Store, Table, Term, Write, WriteMode, WriteOp, from_term, to_term,
+    CacheConfig, Epoch, PartitionId, ReadMode, Record, RecordPattern, SessionToken, Table, Term, WriteMode,
+    from_term, to_term,
 };
 use crate::record;
 use crate::types::Peer;

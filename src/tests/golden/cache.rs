@@ -1,4 +1,4 @@
-//! The cache's tagged messages, deadlines and data format. `tests/cache/golden` has the other messages.
+//! The cache's tagged messages, deadlines and data format. `cache_messages.rs` has the other messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Message {
 /// Checks a sample against its section. The match makes a new kind of message name one.
 fn check_messages(samples: &[Message]) {
     let section = match samples[0] {
-        Message::Base(_) => unreachable!("`tests/cache/golden` has these"),
+        Message::Base(_) => unreachable!("`cache_messages.rs` has these"),
         Message::Departures(_) => "departures",
         #[cfg(feature = "consensus")]
         Message::Group(GroupMessage::Inheritance(_)) => "inheritance",
@@ -129,7 +129,7 @@ fn the_status_of_a_lease() {
     check("lease-status", &[refused, granted], encode, decode);
 }
 
-/// `tests/cache/golden` has the other errors.
+/// `cache_messages.rs` has the other errors.
 #[test]
 fn an_error_without_consensus() {
     let error = CacheError::NoConsensus { reason: "r".into(), nodes: vec![peer("b").node] };

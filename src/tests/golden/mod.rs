@@ -1,7 +1,9 @@
-//! Golden bytes of the messages and stored records that the releases after 0.1.0 added.
+//! Golden bytes of messages and stored records.
 //!
-//! Each release wrote its file in `tests/golden`. Its nodes share a cluster with this one, so the file never changes;
-//! a later release gets a file of its own. A line holds hex digits, a section and a label. A section can continue in
+//! The files in `tests/golden` pin the messages of 0.1.5 and every stored layout. Each holds only what its release
+//! added, and never changes; a later release gets a file of its own.
+//!
+//! A line holds hex digits, a section and a label. A section can continue in
 //! a later file, so new samples go last. Fields of one type hold different values, so that swapping two of them is
 //! noticed.
 //!
@@ -11,8 +13,12 @@
 mod actors;
 #[cfg(feature = "cache")]
 pub(crate) mod cache;
+#[cfg(feature = "cache")]
+mod cache_messages;
 #[path = "../../../tests/support/golden.rs"]
 mod checker;
+#[cfg(feature = "consensus")]
+mod strong;
 mod text;
 mod wire;
 
@@ -28,7 +34,7 @@ pub(crate) use wire::check_frames;
 #[cfg(feature = "cache")]
 pub(crate) use wire::check_heads;
 
-/// The golden files, oldest first. The last one is that of the working tree, and takes the lines of new samples.
+/// The golden files, oldest first. The lines of new samples go into a further file, `0.2.0.txt`.
 const RELEASES: [&str; 5] = [
     include_str!("../../../tests/golden/0.1.1.txt"),
     include_str!("../../../tests/golden/0.1.2.txt"),

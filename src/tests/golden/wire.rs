@@ -63,21 +63,21 @@ where
     check(section, heads, |head| requests::encode(head, b"p").into(), decode);
 }
 
-/// In release 0.1.1, requests for capabilities and for a flood have no body, so these heads are all that is sent.
+/// The heads of calls. The line of the retired service 6 remains a valid head.
 #[test]
 fn calls() {
     use Service::*;
     let services = [Members, Capabilities, Flood, Gaps, Status, Presence];
-    let added_in_0_1_2 = [Departures, Groups, Requests];
-    let mut sampled = [&services[..], &added_in_0_1_2, &[Ballot, TimedRequests]].concat();
+    let later = [Groups, Requests, Ballot, TimedRequests];
+    let mut sampled = [&services[..], &later].concat();
     sampled.sort_by_key(|service| *service as u8);
     assert_eq!((0..=u8::MAX).filter_map(Service::of).collect::<Vec<_>>(), sampled);
     let request = |service: Service| CallMessage::Request { call: 300, service: service as u8 };
     let mut calls = services.map(request).to_vec();
     let reasons = [Declined::Busy, Declined::Unknown, Declined::Malformed];
     calls.extend(reasons.map(|why| CallMessage::Declined { call: 300, why }));
-    calls.extend(added_in_0_1_2.map(request));
-    calls.extend([Ballot, TimedRequests].map(request));
+    calls.push(CallMessage::Request { call: 300, service: 6 });
+    calls.extend(later.map(request));
     assert_covers::<Declined>(&calls, &[]);
     check_frames("call", Lane::Control, &calls.into_iter().map(Incoming::Call).collect::<Vec<_>>());
 }

@@ -182,8 +182,8 @@
 //! are checked only when a connection opens, so existing connections outlive their expiry. Revocation lists are not
 //! supported, so prefer short-lived certificates.
 //!
-//! The files must be PEM, and the key unencrypted. Byte order marks, UTF-16, any line endings, indentation and `\n`
-//! escapes on a single line are accepted, and the chain may be in any order.
+//! The files must be PEM, and the key unencrypted. UTF-16 with a byte order mark, any line endings, indentation
+//! and `\n` escapes on a single line are accepted, and the chain may be in any order.
 //!
 //! To switch a running cluster to a [shared identity](TlsBuilder::shared_identity), first issue certificates with both
 //! the node's name and that identity. Then roll out `shared_identity`, and finally drop the node names.

@@ -1,15 +1,11 @@
-//! Golden bytes of the public cache messages, every `CacheError` and the session token. `src/golden` has the rest.
+//! Golden bytes of every `CacheError` and the session token. `src/tests/golden` checks the messages in this folder.
 //!
 //! Nodes of release 0.1.5 use the encodings in `golden/` and share a cluster with this one, so a line never
 //! changes; a new message adds one. Each sample must encode to its line and decode from it. Fields of one type
 //! hold different values, so that swapping two of them is noticed.
 
 mod errors;
-mod messages;
-#[cfg(feature = "consensus")]
-mod strong;
 
-use muster_router::cache::node::{CacheMessage, codec};
 use muster_router::cache::{Epoch, PartitionId, SessionToken, Version};
 use muster_router::{Incarnation, NodeId, Peer};
 
@@ -29,15 +25,6 @@ fn epoch(counter: u64) -> Epoch {
 
 fn version(seq: u64) -> Version {
     Version::new(epoch(2), seq)
-}
-
-fn check_messages(golden: &str, samples: &[CacheMessage]) {
-    let encode = |message: &CacheMessage| {
-        let mut bytes = Vec::new();
-        codec::encode(message, &mut bytes).unwrap();
-        bytes
-    };
-    check(golden, samples, encode, |bytes| codec::decode(bytes).unwrap().remove(0));
 }
 
 #[test]

@@ -3,9 +3,8 @@
 
 use std::time::Duration;
 
-use muster_router::cache::replica::Rules;
 use muster_router::cache::{CacheConfig, LossPolicy, PartitionId, WriteMode};
-use muster_router::testing::cache::{Harness, KeyOp};
+use muster_router::testing::cache::{Harness, KeyOp, Rules};
 
 use super::history::Call;
 use super::run::stabilize;

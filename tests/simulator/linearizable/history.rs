@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use muster_router::cache::{Outcome, Term};
-use muster_router::testing::cache::KeyOp as Op;
+use muster_router::cache::Term;
+use muster_router::testing::cache::{KeyOp as Op, Outcome};
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
 
 #[derive(Clone, Debug, PartialEq)]

@@ -30,8 +30,8 @@ use self::history::{Call, has_no_stale_read, is_linearizable};
 use self::run::{Counts, Run, Schedule, execute, strong};
 use self::survive::survive;
 use self::windows::window;
-use muster_router::cache::replica::Rules;
 use muster_router::cache::{CacheConfig, ReadMode, WriteMode};
+use muster_router::testing::cache::Rules;
 
 use crate::runner::{number, profile, sized};
 

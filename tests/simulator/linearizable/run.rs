@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_router::cache::replica::Rules;
 use muster_router::cache::{Applied, CacheConfig, PartitionId, ReadMode, WriteMode};
-use muster_router::testing::cache::{Completion, Harness, KeyOp as Op};
+use muster_router::testing::cache::{Completion, Harness, KeyOp as Op, Rules};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 

@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use muster_router::cache::replica::Rules;
 use muster_router::cache::{Applied, CacheConfig, CacheError, WriteMode};
-use muster_router::testing::cache::{Harness, KeyOp};
+use muster_router::testing::cache::{Harness, KeyOp, Rules};
 use muster_router::testing::sim::Random;
 
 use super::history::Ret;

@@ -10,9 +10,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use muster_router::cache::replica::Rules;
 use muster_router::cache::{CacheConfig, LossPolicy, PartitionId, WriteMode};
-use muster_router::testing::cache::Harness;
+use muster_router::testing::cache::{Harness, Rules};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 

@@ -3,10 +3,10 @@
 //! The environment variables are those of the parent module. `MUTATION_PROMISE=lost` accepts only a run that
 //! violates the named guarantee.
 
-use muster_router::cache::operation::Outcome;
-use muster_router::cache::replica::{Mutation, Rules};
 use muster_router::cache::{CacheConfig, PartitionId, ReadMode};
-use muster_router::testing::cache::{Harness, KeyOp, Options, written_behind_a_promise};
+use muster_router::testing::cache::{
+    Harness, KeyOp, Mutation, Options, Outcome, Rules, written_behind_a_promise,
+};
 use muster_router::testing::oracle::Violation;
 
 use super::{by_seed, catch_all, seeds};

@@ -117,7 +117,7 @@ fn the_selected_mutation_exists() {
     let exists = Mutation::ALL.iter().any(is_selected) || LinkMutation::ALL.iter().any(is_selected);
     #[cfg(feature = "cache")]
     let exists = {
-        use muster_router::cache::replica::Mutation;
+        use muster_router::testing::cache::Mutation;
         exists || [Mutation::ALL, Mutation::BY_HAND, Mutation::STRONG].concat().iter().any(is_selected)
     };
     assert!(exists, "MUTATION names no mutation: {:?}", std::env::var("MUTATION"));

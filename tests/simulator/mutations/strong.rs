@@ -5,8 +5,7 @@
 //! `src/cache/consensus/lease.rs` covers that rule. `MUTATION`, `MUTATION_RUNS` and `SIM_SEED` work as in the
 //! parent module.
 
-use muster_router::cache::replica::{Mutation, Rules};
-use muster_router::testing::cache::{Options, run, run_with_expiry};
+use muster_router::testing::cache::{Mutation, Options, Rules, run, run_with_expiry};
 use muster_router::testing::oracle::Violation;
 
 use super::{catch_all, runs_control, seeds};

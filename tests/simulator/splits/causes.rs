@@ -5,10 +5,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use muster_router::cache::operation::Outcome;
-use muster_router::cache::replica::Rules;
 use muster_router::cache::{Applied, CacheConfig, CacheError, Term};
-use muster_router::testing::cache::{Harness, KeyOp};
+use muster_router::testing::cache::{Harness, KeyOp, Outcome, Rules};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 

@@ -17,10 +17,8 @@ pub(crate) mod scripts;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use muster_router::cache::operation::Outcome;
-use muster_router::cache::replica::Rules;
 use muster_router::cache::{Applied, CacheConfig, LossPolicy, PartitionId, Term};
-use muster_router::testing::cache::{Harness, KeyOp, draw_zones};
+use muster_router::testing::cache::{Harness, KeyOp, Outcome, Rules, draw_zones};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 

@@ -5,8 +5,7 @@
 use std::time::Duration;
 
 use muster_router::cache::CacheConfig;
-use muster_router::cache::replica::{Mutation, Rules};
-use muster_router::testing::cache::{Harness, KeyOp};
+use muster_router::testing::cache::{Harness, KeyOp, Mutation, Rules};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 

@@ -8,10 +8,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use muster_router::cache::operation::Outcome;
-use muster_router::cache::replica::{Mutation, Rules};
 use muster_router::cache::{CacheConfig, Epoch, PartitionId, Term};
-use muster_router::testing::cache::{Harness, KeyOp};
+use muster_router::testing::cache::{Harness, KeyOp, Mutation, Outcome, Rules};
 use muster_router::testing::oracle::Violation;
 
 use super::ms;

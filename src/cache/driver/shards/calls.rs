@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::oneshot;
 
 use super::{Answer, Effects, HostedCache, ShardState};
-use crate::cache::operation::Command;
-use crate::cache::{CacheError, Options, PartitionId};
+use crate::cache::operation::{Command, Options};
+use crate::cache::{CacheError, PartitionId};
 use crate::driver::Driver;
 use crate::runtime::coop;
 use crate::runtime::sync::MutexGuard;

@@ -22,12 +22,11 @@ use super::turns::Turns;
 use crate::cache::kind::CacheKind;
 use crate::cache::node::codec::body::Body;
 use crate::cache::node::{Availability, CacheEffect, CacheMessage, CacheNode, Message, Output, Shard};
-use crate::cache::operation::ReadCommand;
+use crate::cache::operation::{Options, ReadCommand, Reply};
 use crate::cache::replica::{Budget, CacheEvent};
 use crate::cache::term::EncodedTerm;
 use crate::cache::{
-    CacheConfig, CacheError, Options, PartitionId, PartitionStatus, ReadMode, Readiness, Record, Reply,
-    Version,
+    CacheConfig, CacheError, PartitionId, PartitionStatus, ReadMode, Readiness, Record, Version,
 };
 use crate::driver::Driver;
 use crate::node::id_map::IdMap;

@@ -30,9 +30,9 @@ use crate::cache::node::codec::body::{Body, BodyWriter};
 use crate::cache::node::{CacheEffect, CacheMessage, CacheNode, Message, Output, PartitionStatus, Shard};
 use crate::cache::operation::{Command, Operation, Options, Outcome, ReadCommand, ReadOp, Reply, WriteOp};
 use crate::cache::replica::{Budget, CacheEvent, OwnerState, ReplicaMessage, Rules};
+use crate::cache::store::Store;
 use crate::cache::{
-    CacheConfig, CacheError, Epoch, PartitionId, ReadMode, Record, RecordPattern, Store, Term, Version,
-    WriteMode,
+    CacheConfig, CacheError, Epoch, PartitionId, ReadMode, Record, RecordPattern, Term, Version, WriteMode,
 };
 use crate::config::Zone;
 use crate::ring::{Ring, RingConfig};

@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cache::store::Loser;
-use crate::cache::{Applied, CacheError, Entry, Epoch, ReadMode, Store, Term, Version, WriteMode};
+use crate::cache::store::{Entry, Loser, Store};
+use crate::cache::{Applied, CacheError, Epoch, ReadMode, Term, Version, WriteMode};
 use crate::testing::oracle::Violation;
 use crate::types::Peer;
 

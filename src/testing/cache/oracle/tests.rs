@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::*;
-use crate::cache::{CacheConfig, PartitionId, Record, Write};
+use crate::cache::store::Write;
+use crate::cache::{CacheConfig, PartitionId, Record};
 use crate::types::{Incarnation, NodeId, Peer};
 
 fn epoch(counter: u64, node: &str) -> Epoch {

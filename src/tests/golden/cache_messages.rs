@@ -3,16 +3,39 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use muster_router::cache::node::{CacheMessage, ForwardOptions};
-use muster_router::cache::replica::{Config, ReplicaMessage, Report};
-use muster_router::cache::store::SnapshotHeader;
-use muster_router::cache::{
-    CacheConfig, CacheError, Entry, Lineage, Operation, Outcome, Pattern, ReadMode, ReadOp, Record,
-    RecordPattern, Reply, Term, Version, Write, WriteMode, WriteOp, var,
-};
-use muster_router::record;
 
-use super::{assert_covers, check_messages, epoch, partition, peer, version};
+use super::{assert_covers, checker, peer};
+use crate::cache::node::{CacheMessage, ForwardOptions, codec};
+use crate::cache::operation::{Operation, Outcome, ReadOp, Reply, WriteOp};
+use crate::cache::replica::{Config, ReplicaMessage, Report};
+use crate::cache::store::{Entry, SnapshotHeader, Write};
+use crate::cache::version::Lineage;
+use crate::cache::{
+    CacheConfig, CacheError, Epoch, PartitionId, Pattern, ReadMode, Record, RecordPattern, Term, Version,
+    WriteMode, var,
+};
+use crate::record;
+
+pub(super) fn partition() -> PartitionId {
+    PartitionId::new(3)
+}
+
+pub(super) fn epoch(counter: u64) -> Epoch {
+    Epoch::new(counter, peer("a"))
+}
+
+pub(super) fn version(seq: u64) -> Version {
+    Version::new(epoch(2), seq)
+}
+
+pub(super) fn check_messages(golden: &str, samples: &[CacheMessage]) {
+    let encode = |message: &CacheMessage| {
+        let mut bytes = Vec::new();
+        codec::encode(message, &mut bytes).unwrap();
+        bytes
+    };
+    checker::check(golden, samples, encode, |bytes| codec::decode(bytes).unwrap().remove(0));
+}
 
 fn every_kind_of_term() -> Record {
     let map = Term::Map(BTreeMap::from([("k".into(), 1.into())]));
@@ -182,7 +205,7 @@ fn samples() -> Vec<CacheMessage> {
 #[test]
 fn cache_messages() {
     let samples = samples();
-    check_messages(include_str!("messages.txt"), &samples);
+    check_messages(include_str!("../../../tests/cache/golden/messages.txt"), &samples);
     assert_covers::<CacheMessage>(&samples, &["Strong"]);
     assert_covers::<ReplicaMessage>(&replica_messages(), &[]);
     assert_covers::<Write>(&writes(), &[]);

@@ -1,16 +1,16 @@
 //! One sample of every message of the `Strong` write mode.
 
-use muster_router::cache::Write;
-use muster_router::cache::consensus::{
-    Change, ConsensusMessage, CopyMessage, Decided, GroupId, Member, RaftMessage, Role,
-};
-use muster_router::cache::node::CacheMessage;
-use muster_router::cache::node::strong::StrongMessage;
-use muster_router::record;
 use serde_json::json;
 
-use super::messages::{entries, header};
-use super::{assert_covers, check_messages, epoch, partition, peer, version};
+use super::cache_messages::{check_messages, entries, epoch, header, partition, version};
+use super::{assert_covers, peer};
+use crate::cache::consensus::{
+    Change, ConsensusMessage, CopyMessage, Decided, GroupId, Member, RaftMessage, Role,
+};
+use crate::cache::node::CacheMessage;
+use crate::cache::node::strong::StrongMessage;
+use crate::cache::store::Write;
+use crate::record;
 
 fn member(name: &str) -> Member {
     Member { peer: peer(name), opening: 77 }
@@ -86,5 +86,5 @@ fn strong_messages() {
     assert_covers::<CopyMessage>(&copy_messages(), &[]);
     let samples: Vec<_> =
         strong.into_iter().map(|message| CacheMessage::Strong { session: 5, message }).collect();
-    check_messages(include_str!("strong.txt"), &samples);
+    check_messages(include_str!("../../../tests/cache/golden/strong.txt"), &samples);
 }
