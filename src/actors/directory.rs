@@ -28,7 +28,7 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Reads a partition's state. Release 0.1.3 writes no appendix, and no bytes for an empty directory.
+    /// Reads a partition's state. One that release 0.1.3 has stored has no appendix, and no bytes if it is empty.
     pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, Appendix)> {
         let (directory, rest) = if bytes.is_empty() {
             (Self::default(), bytes)
@@ -72,7 +72,7 @@ pub(super) fn merge(winner: &mut Inherited, holder: &Peer, loser: &[u8]) -> Vec<
     losers
 }
 
-/// Follows a [`Directory`]. Release 0.1.3 neither writes nor reads it.
+/// Follows a [`Directory`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Appendix {
     pub(crate) ends: EndedKeys,
@@ -132,7 +132,7 @@ mod tests {
     use crate::tests::golden::{check_postcard, peer};
 
     #[test]
-    fn a_substitute_revives_no_key_of_release_0_1_3() {
+    fn a_substitute_revives_no_key_of_a_state_without_an_appendix() {
         let actor = Predecessor { holder: peer("c"), token: 9, is_partial: false };
         let mut appendix = Appendix::default();
         appendix.substitutes.set(&"k".into(), Some(9));
@@ -152,8 +152,7 @@ mod tests {
         let directory = Directory { leaving: vec![("k".into(), predecessor)], losses, drops };
         let mut appendix = Appendix { serving: [9].into(), ..Appendix::default() };
         appendix.substitutes.set(&"k".into(), Some(8));
-        // Release 0.1.3 reads only the directory, and its own says nothing of ended actors.
-        assert_eq!(postcard::from_bytes(&directory.encode(&appendix)), Ok(directory.clone()));
+        // A state without an appendix says nothing of ended actors.
         assert_eq!(Directory::decode(&encode(&directory, b"")).unwrap().1.ends, EndedKeys::unknown());
         check_postcard("actors-appendix", &[appendix]);
         check_postcard("actors-directory", &[directory]);

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::mailbox::{Mailbox, Rank};
 use crate::cache::Term;
 use crate::owners::Inherited;
-use crate::owners::host::{Host, supports_turns};
+use crate::owners::host::{Host, is_direct};
 use crate::owners::leaving::LeavingActor;
 use crate::owners::wire::{Answer, CHUNK_LEN, Control, Grant, Kind, Resume};
 use crate::requests::handlers::{BUDGET_BYTES, MIN_CHARGE};
@@ -26,8 +26,8 @@ const MAX_BACK_OFF: Duration = Duration::from_millis(250);
 const TURN_TIME: Duration = Duration::from_secs(5);
 /// The time for the move of a partition and the start of a key, after which a test has no result.
 const TEST_TIME: Duration = Duration::from_secs(40);
-/// The time for a waiting call to start its key on a node of release 0.1.3, and for that node to report a failure.
-const OLD_TEST_TIME: Duration = Duration::from_secs(1);
+/// The time for a waiting call to start its key on a node behind a bridge, and for that node to report a failure.
+const BRIDGED_TEST_TIME: Duration = Duration::from_secs(1);
 
 /// Sends the states of one kind of actor.
 pub(super) struct Offers {
@@ -82,7 +82,7 @@ impl Offers {
     /// Sends the state to `owner` in chunks, and returns the answer to the last chunk that was sent.
     async fn offer(&self, mailbox: &Mailbox, owner: &Peer, kind: Kind, bytes: &Bytes) -> Answer {
         let Mailbox { host, key, token, .. } = mailbox;
-        let rank = if supports_turns(&host.driver, &owner.node) { mailbox.rank() } else { Rank::Regular };
+        let rank = if is_direct(&host.driver, &owner.node) { mailbox.rank() } else { Rank::Regular };
         let message = |resume| match rank {
             Rank::Substitute { since } => Control::ResumeSubstitute { resume, since },
             Rank::Regular | Rank::Replaced => Control::Resume(resume),
@@ -105,9 +105,9 @@ impl Offers {
     }
 }
 
-/// Completes when the key's actor on `owner` has started or failed to, and at once if that node cannot tell.
+/// Completes when the key's actor on `owner` has started or failed to, and at once if that node is behind a bridge.
 pub(super) async fn until_started(host: &Host, owner: &Peer, key: &Term) {
-    if supports_turns(&host.driver, &owner.node) {
+    if is_direct(&host.driver, &owner.node) {
         host.ask_with(owner, &Control::Start { key: key.clone(), demand: false }, b"").await;
     }
 }
@@ -118,8 +118,8 @@ pub(super) async fn test_elsewhere(host: Arc<Host>, key: Term, partition: u32, t
     let starts = async {
         loop {
             let owner = host.until(partition, |table| table.successor(partition, token)).await.owner;
-            if !supports_turns(&host.driver, &owner.node) {
-                sleep(OLD_TEST_TIME).await;
+            if !is_direct(&host.driver, &owner.node) {
+                sleep(BRIDGED_TEST_TIME).await;
                 return !host.fails_starts(&owner);
             }
             if let (Answer::Started(has_started), _) = host.ask_with(&owner, &question, b"").await {

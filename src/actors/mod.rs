@@ -46,7 +46,7 @@
 //!
 //! The loser's state is dropped if the key may have *ended* on the winning side, because it must not be revived. Once a
 //! partition has had a loss or a takeover, it lists up to 1,024 keys that have ended. After an end that is not listed,
-//! any of its keys may have ended. Release 0.1.3 lists none, so any key may have ended while it owned the partition.
+//! any of its keys may have ended.
 //!
 //! An actor that a minority has started is dropped only if its key may have ended after that minority's takeover, by
 //! the clock of the fencing tokens. If more than 1,024 keys of its partition have ended since then, any key may have.
@@ -81,8 +81,8 @@
 //!
 //! * Keys are spread over 64 partitions, of which each node has an equal share, give or take one. Beyond 20 nodes, set
 //!   more [`partitions`](crate::owners::ServiceConfig::partitions) from the start.
-//! * An idle actor takes less than 2 KiB beside its own future, and a stopped one nothing. After a fault or an upgrade
-//!   from 0.1.3, a partition keeps up to three lists of 1,024 hashes of keys whose actors have ended. Beyond that, keys
+//! * An idle actor takes less than 2 KiB beside its own future, and a stopped one nothing. After a fault,
+//!   a partition keeps up to three lists of 1,024 hashes of keys whose actors have ended. Beyond that, keys
 //!   can get `Lost` more than once. It also keeps the hash of each key whose state has gone missing in a move, until that
 //!   key ends.
 //! * Messages and replies are limited by `max_payload_len`, and share the [budgets of calls](crate::owners#limits). A
@@ -104,7 +104,7 @@
 // * Each of those is its key's *predecessor*, and its node is the state's *holder*. The holder *offers* the state to
 //   the new owner in `Resume` chunks, and the key's next actor, the *successor*, starts with it.
 // * A *substitute* is an actor that a minority has started without its key's state, or a successor of one.
-// * The directory's *appendix* has the fields that release 0.1.3 lacks, such as the ends and the substitutes.
+// * The directory's *appendix* has the fields that a stored state may lack, such as the ends and the substitutes.
 // * A partition is *recovering* while states from another line may still arrive. No key starts without a state then.
 mod context;
 pub(crate) mod directory;

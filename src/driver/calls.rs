@@ -229,7 +229,6 @@ fn serve(driver: &Arc<Driver>, from: &Peer, call: u64, service: u8, request: &By
             driver.gaps.serve_report(driver, from, request);
             Ok(Bytes::new())
         }
-        Some(Service::Departures) => driver.majority.serve_departures(driver, from, request),
         Some(Service::Ballot) => driver.majority.serve_ballot(driver, from, request),
         Some(Service::Groups) => groups::serve(driver, request),
         Some(Service::Flood) => {

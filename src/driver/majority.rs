@@ -13,13 +13,11 @@ use super::events::Event;
 use super::readiness::Reason;
 use super::session::Session;
 use crate::delivery::gaps::Support;
-use crate::majority::{
-    Audience, Ballot, Departures, Fate, Mandate, Observation, Shortfall, StableView, Voting,
-};
+use crate::majority::{Audience, Ballot, Departures, Fate, Mandate, Observation, Shortfall, StableView};
 use crate::node::{Published, Settings, Status};
 use crate::runtime::sync::Mutex;
 use crate::transport::Lane;
-use crate::types::{NodeId, Peer, VecMap, VecSet};
+use crate::types::{NodeId, Peer, VecSet};
 use crate::view::Standing;
 use crate::wire::calls::{Declined, Service};
 
@@ -228,17 +226,13 @@ impl Majority {
         let is_alone = view.len() <= 1;
         // A peer announces its shutdown before it leaves the view, and has no vote from then on.
         let ended: VecSet<&Peer> = stable.with_fate(Fate::Ended).collect();
-        let members: VecMap<Peer, Voting> = view
-            .iter()
-            .filter(|peer| !ended.contains(peer))
-            .map(|peer| (peer.clone(), voting(driver, peer)))
-            .collect();
+        let members: VecSet<Peer> = view.iter().filter(|peer| !ended.contains(peer)).cloned().collect();
         let is_draining = |peer: &&Peer| {
             published.view.standing(peer) == Some(Standing::Draining)
                 || (published.draining && *peer == driver.node.me())
         };
         let seen = Observation {
-            draining: members.keys().filter(is_draining).cloned().collect(),
+            draining: members.iter().filter(is_draining).cloned().collect(),
             view,
             members,
             is_agreed: driver.readiness.status_of(&published) == Status::Ready,
@@ -375,34 +369,12 @@ impl Majority {
         self.update(driver, |stable| stable.accept_loss(driver.now()));
     }
 
-    /// Returns the call that tells `peer` of this node's departures and ballot, or `None` if the peer's release reads
-    /// neither or there is nothing to tell it.
-    fn departures_call(&self, driver: &Driver, peer: &Peer) -> Option<(Service, Bytes)> {
-        let voting = voting(driver, peer);
+    /// Returns the request that tells `peer` of this node's departures and ballot.
+    fn ballot_request(&self, driver: &Driver, peer: &Peer) -> Bytes {
         let stable = self.stable.lock();
-        let departures = stable.departures(peer, |_| false);
-        let (service, request) = match voting {
-            Voting::Ballots => {
-                (Service::Ballot, postcard::to_allocvec(&(departures, stable.ballot(driver.now()))))
-            }
-            Voting::Nominations if departures != Departures::default() => {
-                (Service::Departures, postcard::to_allocvec(&departures))
-            }
-            Voting::Nominations | Voting::Silent | Voting::Unknown => return None,
-        };
-        Some((service, request.ok()?.into()))
-    }
-
-    /// Handles the departures of a peer whose release sends no ballots.
-    pub(super) fn serve_departures(
-        &self,
-        driver: &Driver,
-        from: &Peer,
-        request: &Bytes,
-    ) -> Result<Bytes, Declined> {
-        let departures: Departures = postcard::from_bytes(request).map_err(|_| Declined::Malformed)?;
-        self.update(driver, |stable| stable.handle_message(from, departures, None, driver.now()));
-        Ok(Bytes::new())
+        let message = (stable.departures(peer, |_| false), stable.ballot(driver.now()));
+        // Encoding these types into a vector cannot fail.
+        postcard::to_allocvec(&message).unwrap_or_default().into()
     }
 
     /// Handles a peer's departures and ballot.
@@ -414,23 +386,17 @@ impl Majority {
     ) -> Result<Bytes, Declined> {
         let (departures, ballot): (Departures, Ballot) =
             postcard::from_bytes(request).map_err(|_| Declined::Malformed)?;
-        self.update(driver, |stable| stable.handle_message(from, departures, Some(ballot), driver.now()));
+        self.update(driver, |stable| stable.handle_ballot(from, departures, ballot, driver.now()));
         Ok(Bytes::new())
     }
-}
-
-/// Returns the way in which `peer` takes part in the vote, which depends on its release.
-fn voting(driver: &Driver, peer: &Peer) -> Voting {
-    Voting::of(driver.session(peer).and_then(|session| session.capabilities()))
 }
 
 /// Sends this node's departures and ballot whenever they are due. One call at a time keeps them in order.
 pub(super) async fn share_departures(driver: Arc<Driver>, session: Arc<Session>) {
     loop {
         session.departures_due().await;
-        if let Some((service, request)) = driver.majority.departures_call(&driver, &session.peer) {
-            let call = driver.calls.call_until_answered(&driver, &session.peer, service, request);
-            session.while_open(Lane::Bulk, call).await;
-        }
+        let request = driver.majority.ballot_request(&driver, &session.peer);
+        let call = driver.calls.call_until_answered(&driver, &session.peer, Service::Ballot, request);
+        session.while_open(Lane::Bulk, call).await;
     }
 }

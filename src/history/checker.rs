@@ -22,7 +22,6 @@ use crate::driver::gather::gather;
 use crate::requests;
 use crate::runtime::boxed_task::boxed;
 use crate::types::{NodeId, VecMap};
-use crate::wire::capabilities::Capability;
 
 /// The most logs in one request. The primary holds a shard's lock while it compares them.
 const LOGS_PER_QUERY: usize = 512;
@@ -119,20 +118,8 @@ async fn round(
         async move { check_node(&shared, &node, &feeds, last).await }
     });
     let checkpoints: VecMap<NodeId, Checkpoints> = answers.await.into_iter().collect();
-    let mut is_complete = true;
-    for (partition, feeds) in &*feeds {
-        if checkpoints.values().any(|answered| answered.contains_key(partition)) {
-            continue;
-        }
-        if shared.cache.lacking_edits(*partition).is_empty() {
-            is_complete = false;
-            continue;
-        }
-        // The primary may run release 0.1.1, which answers no query, so each feed reads its log itself.
-        for feed in feeds {
-            feed.followed.check();
-        }
-    }
+    let is_checked = |partition| checkpoints.values().any(|answered| answered.contains_key(partition));
+    let is_complete = feeds.keys().all(is_checked);
     (checkpoints, is_complete)
 }
 
@@ -156,8 +143,8 @@ async fn check_node(shared: &Shared, node: &NodeId, feeds: &Feeds, mut last: Che
     let mut served: Vec<Served> = ask(shared, node, &Query::Versions).await.unwrap_or_default();
     served.retain(|(partition, _)| feeds.contains_key(partition));
     let mut changes: VecMap<PartitionId, Changes> = match Comparison::query(&served, &last) {
-        Some(query) if tells_changes(shared, node) => ask(shared, node, &query).await.unwrap_or_default(),
-        Some(_) | None => VecMap::new(),
+        Some(query) => ask(shared, node, &query).await.unwrap_or_default(),
+        None => VecMap::new(),
     };
     let mut checkpoints = Checkpoints::new();
     for (partition, hash) in served {
@@ -173,15 +160,6 @@ async fn check_node(shared: &Shared, node: &NodeId, feeds: &Feeds, mut last: Che
         }
     }
     checkpoints
-}
-
-/// Returns `true` if `node` answers [`Query::Changes`].
-fn tells_changes(shared: &Shared, node: &NodeId) -> bool {
-    if *node == shared.driver.node.me().node {
-        return true;
-    }
-    let Some(session) = shared.driver.session_with(node) else { return false };
-    session.capabilities().is_some_and(|capabilities| capabilities.has(Capability::HistoryChanges))
 }
 
 /// Makes the feeds read that differ from their logs on `node`. Returns `None` unless the node has answered.

@@ -134,8 +134,6 @@
 //!    stay, in up to a quarter of that memory for each kind. If a side has more of them, the heal can restore the earlier
 //!    ones' messages.
 //!
-//! A partition that has a replica on a node of release 0.1.4 or older may still lose a large newest message early.
-//!
 //! Apart from `max_memory`, a node buffers up to 1 MiB of recent messages for each group with local subscribers, and a
 //! subscriber that is behind holds one page of 256 KiB, which it may share. A page also lists the group's epochs, in
 //! about 15 bytes each.
@@ -535,8 +533,6 @@ impl History {
     ///
     /// # Errors
     /// * [`HistoryError::Name`] or [`HistoryError::ForeignPosition`] if an argument is invalid.
-    /// * [`HistoryError::Cache`] with [`CacheError::NeedsUpgrade`], which names the nodes, while a node of release
-    ///   0.1.1 has the history open.
     /// * [`HistoryError::Cache`] or [`HistoryError::Superseded`], as for [`History::publish`].
     ///
     /// # Cancel safety

@@ -17,7 +17,7 @@ pub(super) enum Notice {
     /// append has an unknown outcome or is too large for a broadcast.
     Check,
     Batch(Batch),
-    /// A message up to this offset has been removed. Release 0.1.1 reads it as `Check`.
+    /// A message up to this offset has been removed.
     Edited {
         through: u64,
     },

@@ -1,4 +1,4 @@
-//! Reading a group's stored messages backwards. It uses only forward reads, which nodes of every release answer.
+//! Reading a group's stored messages backwards. It uses only forward reads.
 
 use std::ops::Range;
 

@@ -40,7 +40,7 @@ pub(super) enum Query {
     /// The reply is an `Option<Vec<usize>>`: the indices of those that differ, if the node serves the partition.
     Compare(PartitionId, Vec<(Bytes, Mark)>),
     /// Each partition comes with the version of its checkpoint, if it has one. The reply is a
-    /// `VecMap<PartitionId, Changes>` of those that the node serves. Needs the capability `HistoryChanges`.
+    /// `VecMap<PartitionId, Changes>` of those that the node serves.
     Changes(VecMap<PartitionId, Option<Version>>),
 }
 

@@ -104,7 +104,7 @@ impl Shared {
         self.call(group, Action::Read(from)).await
     }
 
-    /// Like [`Shared::read`], for a reader that wants only `limit` messages. A primary of an older release sends more.
+    /// Like [`Shared::read`], for a reader that wants only `limit` messages.
     pub(super) async fn read_at_most(
         &self,
         group: &Group,

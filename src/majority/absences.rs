@@ -94,15 +94,14 @@ impl Absences {
 
 // Commands.
 impl Absences {
-    /// Starts the grace period of `peer`, unless it is absent or gone already. Returns `true` if it did.
-    pub(super) fn add(&mut self, peer: &Peer, now: Duration) -> bool {
+    /// Starts the grace period of `peer`, unless it is absent or gone already.
+    pub(super) fn add(&mut self, peer: &Peer, now: Duration) {
         if self.is_absent(peer) || self.fate(peer).is_some() || self.absent.len() == MAX_REMEMBERED {
-            return false;
+            return;
         }
         let due = now.saturating_add(self.grace);
         self.absent.insert(peer.clone(), Absence { since: now, due });
         self.count += 1;
-        true
     }
 
     /// Stops waiting for `peer`. One that has ended keeps that fate.

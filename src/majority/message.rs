@@ -8,20 +8,26 @@ use super::Voters;
 use super::term::Term;
 use crate::ring::key_hash;
 use crate::types::{NodeId, Peer, VecSet};
-use crate::wire::capabilities::{Capabilities, Capability};
 
 /// One node's knowledge of former members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Departures {
-    /// The names of the voters, for a peer that reads no [`Ballot`]. Empty unless a peer is absent or given up.
+    /// Sent empty, and never read: the [`Ballot`] has the voters. Release 0.1.5 may put their names here.
     pub(crate) stable: Vec<NodeId>,
     pub(crate) absent: Vec<Peer>,
     pub(crate) ended: Vec<Peer>,
-    /// A peer that is also listed as absent is only *nominated*: the sender has accepted voters without it.
     pub(crate) given_up: Vec<Peer>,
 }
 
-/// One node's voters, and the successors that it accepts. Needs the capability `VoterTerms`.
+impl Departures {
+    /// Leaves the *nominated* peers listed only as absent. While it votes for a drop, release 0.1.5 lists the absent
+    /// voters as given up too, although it still awaits them.
+    pub(super) fn strip_nominations(&mut self) {
+        self.given_up.retain(|peer| !self.absent.contains(peer));
+    }
+}
+
+/// One node's voters, and the successors that it accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ballot {
     pub(super) voters: Voters,
@@ -54,33 +60,5 @@ pub(super) struct Proposal {
 impl Proposal {
     pub(super) fn new(members: &VecSet<Peer>, term: Term) -> Self {
         Self { term, members: key_hash(&postcard::to_allocvec(members).unwrap_or_default()) }
-    }
-}
-
-/// The part that a peer's release takes in changing the voters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Voting {
-    /// Its capabilities have not arrived.
-    Unknown,
-    /// Releases up to 0.1.1 send no vote, so a drop does not wait for them.
-    Silent,
-    /// Release 0.1.2 nominates the absent voters in its [`Departures`].
-    Nominations,
-    Ballots,
-}
-
-impl Voting {
-    pub(crate) fn of(capabilities: Option<Capabilities>) -> Self {
-        match capabilities {
-            None => Self::Unknown,
-            Some(theirs) if theirs.has(Capability::VoterTerms) => Self::Ballots,
-            Some(theirs) if theirs.has(Capability::CacheSplits) => Self::Nominations,
-            Some(_) => Self::Silent,
-        }
-    }
-
-    /// Returns `true` for a release that reads no [`Ballot`].
-    pub(super) fn is_older(self) -> bool {
-        matches!(self, Self::Silent | Self::Nominations)
     }
 }

@@ -35,11 +35,6 @@
 //! the younger cluster's nodes remain a majority of their own until they hear of the older one. Apart from these cases,
 //! two sides that have each received their own members' messages are never both the majority.
 //!
-//! # Older releases
-//! Releases up to 0.1.2 send only [`Departures`], and know no terms. While such a node is a member, a voter is dropped
-//! only after its grace period. Release 0.1.2 *nominates* a voter for a drop by listing it as both absent and given up,
-//! which counts as its vote. An older node's voters replace this node's if it names an absent peer that is new here.
-//!
 //! # Effects on the voters
 //!
 //! | event | the voters |
@@ -63,31 +58,35 @@ mod announcements;
 mod cluster_age;
 mod mandate;
 mod message;
-mod older;
 mod replacement;
+mod rules;
 mod statements;
 mod term;
 #[cfg(test)]
 mod tests;
 mod voters;
+#[cfg(feature = "cache")]
+mod voting;
 
 use std::time::Duration;
 
 use crate::runtime::timing::earliest;
-use crate::types::{NodeId, Peer, VecMap, VecSet};
+use crate::types::{NodeId, Peer, VecSet};
 
 pub(crate) use absences::Fate;
 use absences::{Absences, MAX_REMEMBERED};
 use announcements::{Announcements, Summary};
 use mandate::FormerVoters;
 pub(crate) use mandate::Mandate;
-pub(crate) use message::{Ballot, Departures, Voting};
+pub(crate) use message::{Ballot, Departures};
 use message::{Proposal, Vote};
-use older::OlderVoters;
 use replacement::{PRESUMED_DEAD_AFTER, Replacement};
+pub(crate) use rules::{VoteMutation, VoteRules};
 use statements::Statements;
 pub(crate) use term::Term;
 pub(crate) use voters::{Shortfall, Voters};
+#[cfg(feature = "cache")]
+pub(crate) use voting::Voting;
 
 /// The number of most recently ended nodes that every `Departures` message names.
 const ALWAYS_NAMED_ENDED: usize = 64;
@@ -119,7 +118,7 @@ pub(crate) struct Observation {
     /// The nodes in the view. A voter counts as present while it is here, member or not.
     pub(crate) view: VecSet<Peer>,
     /// The nodes of the view that take part, including this one.
-    pub(crate) members: VecMap<Peer, Voting>,
+    pub(crate) members: VecSet<Peer>,
     /// The members that are about to leave.
     pub(crate) draining: VecSet<Peer>,
     /// True if every member has confirmed that its own members are the same.
@@ -128,17 +127,9 @@ pub(crate) struct Observation {
     pub(crate) joined_in_dispute: bool,
 }
 
-/// The members of an observation as the next voters. Every ballot is compared with them.
-#[derive(Clone, Debug)]
-struct Members {
-    peers: VecSet<Peer>,
-    hash: u64,
-}
-
-impl Members {
-    fn of(seen: &Observation) -> Self {
-        let peers = seen.members.keys().cloned().collect();
-        Self { hash: Proposal::new(&peers, Term::ALONE).members, peers }
+impl Observation {
+    fn members_hash(&self) -> u64 {
+        Proposal::new(&self.members, Term::ALONE).members
     }
 }
 
@@ -168,10 +159,11 @@ impl Audience {
 #[derive(Clone, Debug)]
 pub(crate) struct StableView {
     me: Peer,
+    rules: VoteRules,
     seen: Observation,
-    members: Members,
+    /// The hash of the members, with which every ballot is compared.
+    members_hash: u64,
     voters: Voters,
-    older_voters: OlderVoters,
     absences: Absences,
     statements: Statements,
     replacement: Replacement,
@@ -203,10 +195,10 @@ impl StableView {
     pub(crate) fn new(me: Peer, grace: Duration, may_continue: bool) -> Self {
         Self {
             me,
+            rules: VoteRules::all(),
             seen: Observation::default(),
-            members: Members::of(&Observation::default()),
+            members_hash: Observation::default().members_hash(),
             voters: Voters::default(),
-            older_voters: OlderVoters::default(),
             absences: Absences::new(grace),
             statements: Statements::default(),
             replacement: Replacement::new(may_continue),
@@ -296,8 +288,7 @@ impl StableView {
         if let Some(shortfall) = self.former_shortfall() {
             return Mandate::Assumed(shortfall);
         }
-        let is_unheard =
-            |(peer, voting): (&Peer, Voting)| !voting.is_older() && !self.statements.has_ballot(peer);
+        let is_unheard = |peer: &Peer| !self.statements.has_ballot(peer);
         if self.voters.term() == Term::ALONE && self.other_members().any(is_unheard) {
             Mandate::Unknown
         } else {
@@ -323,18 +314,16 @@ impl StableView {
 
     /// Returns `true` while this node has joined the majority, but is not an installed voter yet. Until then it cannot
     /// stand in for a voter that has crashed.
-    ///
-    /// Returns `false` beside an older release, where that can take a whole grace period.
     pub(crate) fn awaits_own_vote(&self) -> bool {
         let is_voter = self.voters.term() > Term::ALONE && self.voters.installed().contains(&self.me);
         let stays_with_peers = self.seen.members.len() > 1 && !self.seen.draining.contains(&self.me);
-        !is_voter && stays_with_peers && self.has_majority() && !self.has_older_member()
+        !is_voter && stays_with_peers && self.has_majority()
     }
 
     /// Returns `true` if the members that stay would lose the majority without this node and those that drain.
     pub(crate) fn is_needed_for_majority(&self) -> bool {
         let leaves = |peer: &Peer| *peer == self.me || self.seen.draining.contains(peer);
-        if !self.has_majority() || self.seen.members.keys().all(leaves) {
+        if !self.has_majority() || self.seen.members.iter().all(leaves) {
             return false;
         }
         let mut staying = self.voters.clone();
@@ -346,7 +335,10 @@ impl StableView {
     pub(crate) fn delays_drain(&self) -> bool {
         let may_agree = self.seen.is_agreed || self.now < self.changed_at.saturating_add(DRAIN_DELAY);
         let is_draining = self.seen.draining.contains(&self.me);
-        is_draining && may_agree && !self.has_older_member() && self.is_needed_for_majority()
+        is_draining
+            && may_agree
+            && self.is_needed_for_majority()
+            && !self.rules.breaks(VoteMutation::StandStill)
     }
 
     /// Returns the scope's shortfall, for a cache whose own count may overlook the other side of a split.
@@ -384,38 +376,24 @@ impl StableView {
     }
 
     fn is_member(&self, peer: &Peer) -> bool {
-        self.seen.members.contains_key(peer)
+        self.seen.members.contains(peer)
     }
 
-    fn members(&self) -> VecSet<Peer> {
-        self.members.peers.clone()
-    }
-
-    fn other_members(&self) -> impl Iterator<Item = (&Peer, Voting)> {
-        let others = self.seen.members.iter().filter(|(peer, _)| **peer != self.me);
-        others.map(|(peer, voting)| (peer, *voting))
-    }
-
-    fn has_older_member(&self) -> bool {
-        self.other_members().any(|(_, voting)| voting.is_older())
+    fn other_members(&self) -> impl Iterator<Item = &Peer> {
+        self.seen.members.iter().filter(|peer| **peer != self.me)
     }
 
     /// Returns the voters that are not members.
     fn missing_voters(&self) -> Vec<Peer> {
-        self.voters.outside(&self.members.peers).into_iter().cloned().collect()
+        self.voters.outside(&self.seen.members).into_iter().cloned().collect()
     }
 
-    /// Returns the voters that are absent. These are the ones that an older release nominates for a drop.
     fn absent_voters(&self) -> Vec<Peer> {
         self.absent().map(|(peer, _)| peer).filter(|peer| self.voters.contains(peer)).cloned().collect()
     }
 
     fn has_restarted(&self, peer: &Peer) -> bool {
         self.in_view(&peer.node).is_some_and(|current| current.incarnation > peer.incarnation)
-    }
-
-    fn was_given_up(&self, peer: &Peer) -> bool {
-        self.absences.fate(peer) == Some(Fate::GivenUp)
     }
 }
 
@@ -428,9 +406,9 @@ impl StableView {
         }
         let had_majority = self.has_majority();
         let before = std::mem::replace(&mut self.seen, seen);
-        let has_same_members = before.members.keys().eq(self.seen.members.keys());
+        let has_same_members = before.members == self.seen.members;
         if !has_same_members {
-            self.members = Members::of(&self.seen);
+            self.members_hash = self.seen.members_hash();
         }
         if !has_same_members || before.draining != self.seen.draining {
             self.changed_at = now;
@@ -438,8 +416,8 @@ impl StableView {
         if self.absent_voters().iter().any(|peer| self.is_member(peer)) {
             self.replacement.handle_return();
         }
-        self.absences.forget_absences(|peer| self.seen.members.contains_key(peer));
-        for peer in before.members.keys().filter(|peer| !self.seen.view.contains(*peer)) {
+        self.absences.forget_absences(|peer| self.seen.members.contains(peer));
+        for peer in before.members.iter().filter(|peer| !self.seen.view.contains(*peer)) {
             // If the peer had been given up and has returned, others may have made it a voter again. So it is awaited
             // anew.
             self.absences.forget_given_up(|gone| gone == peer);
@@ -454,12 +432,12 @@ impl StableView {
         true
     }
 
-    /// Handles a peer's departures, and its ballot unless it runs an older release.
-    pub(crate) fn handle_message(
+    /// Handles a peer's departures and ballot.
+    pub(crate) fn handle_ballot(
         &mut self,
         from: &Peer,
         departures: Departures,
-        ballot: Option<Ballot>,
+        ballot: Ballot,
         now: Duration,
     ) {
         // The message waits until its sender is in the view. Applied earlier, its voters would make this node a
@@ -484,7 +462,7 @@ impl StableView {
             self.apply_message(peer, departures, ballot, now);
         }
         self.seen.members.remove(peer);
-        self.members = Members::of(&self.seen);
+        self.members_hash = self.seen.members_hash();
         // The others have yet to confirm the remaining members.
         self.seen.is_agreed = false;
         self.absences.record(peer, Fate::Ended);
@@ -495,6 +473,12 @@ impl StableView {
     #[cfg(feature = "cache")]
     pub(crate) fn await_peer(&mut self, peer: &Peer, now: Duration) {
         self.absences.add(peer, now);
+    }
+
+    /// Sets the rules in force, for a mutation test.
+    #[cfg(any(feature = "cache", all(test, feature = "testing")))]
+    pub(crate) fn set_rules(&mut self, rules: VoteRules) {
+        self.rules = rules;
     }
 
     /// Forgets the promised sets of voters unless a proposal is open. This is a deliberate bug, for a mutation test.
@@ -517,40 +501,23 @@ impl StableView {
     }
 
     /// Records a peer's message, and adopts its voters and its absent and gone peers as far as they are up to date.
-    fn apply_message(
-        &mut self,
-        from: &Peer,
-        mut departures: Departures,
-        ballot: Option<Ballot>,
-        now: Duration,
-    ) {
-        let newly_missed = self.statements.record(from, &departures, ballot.as_ref());
+    fn apply_message(&mut self, from: &Peer, mut departures: Departures, ballot: Ballot, now: Duration) {
+        let newly_missed = self.statements.record(from, &departures, &ballot);
         // Before the ended nodes lose their votes, which could make an outdated node a majority of the rest.
-        if let Some(ballot) = &ballot
-            && cluster_age::is_behind_younger(&self.voters, &ballot.voters, &self.me, &self.statements)
-        {
+        if cluster_age::is_behind_younger(&self.voters, &ballot.voters, &self.me, &self.statements) {
             self.voters.move_to(ballot.voters.term());
         }
-        let is_outdated = older::has_given_up(&departures, &self.me);
         for peers in [&mut departures.absent, &mut departures.ended, &mut departures.given_up] {
             peers.retain(|peer| !self.is_member(peer));
             peers.truncate(MAX_REMEMBERED);
         }
-        older::strip_nominations(&mut departures);
+        departures.strip_nominations();
         for peer in &departures.ended {
             self.absences.record(peer, Fate::Ended);
         }
-        match ballot {
-            Some(ballot) if ballot.voters.term() >= self.voters.term() => {
-                self.apply_ballot(&departures, ballot, now);
-            }
-            None if !self.was_given_up(from) => {
-                let Self { older_voters, seen, voters, absences, .. } = self;
-                older_voters.handle_departures(&departures, is_outdated, seen, voters, absences, now);
-                self.give_up_non_voters(&departures.given_up);
-            }
-            // The sender is behind, and learns that from this node's message.
-            Some(_) | None => {}
+        // A sender that is behind learns that from this node's message.
+        if ballot.voters.term() >= self.voters.term() {
+            self.apply_ballot(&departures, ballot, now);
         }
         if newly_missed.iter().any(|peer| self.absences.fate(peer).is_some()) {
             self.announcements.add_uninformed(from);
@@ -597,10 +564,9 @@ impl StableView {
         self.is_healing = !self.seen.is_agreed && (self.is_healing || !had_majority);
 
         // First the voters are brought up to date, because every later step counts among them.
-        self.older_voters.admit(&self.seen, &mut self.voters, &self.absences);
         // Rule 5 comes before rule 7, so that a set's majority is counted without its ended nodes.
         self.remove_ended();
-        self.voters.remove_younger(&self.members.peers);
+        self.voters.remove_younger(&self.seen.members);
         if self.voters.term() == Term::ALONE {
             self.follow_members();
         }
@@ -668,7 +634,7 @@ impl StableView {
             // Losing a peer with which this node has agreed begins the first term, which fixes the voters.
             return self.voters.install(self.voters.all().into_iter().cloned().collect(), Term::FIRST);
         }
-        let mut voters = self.members();
+        let mut voters = self.seen.members.clone();
         voters.extend(absent);
         self.voters.install(voters, Term::ALONE);
     }
@@ -676,7 +642,7 @@ impl StableView {
     /// Promises the members as the next voters if the voters may grow (rule 2) or drop the missing ones (rule 3).
     /// Otherwise withdraws the proposal.
     fn vote(&mut self, missing: &[Peer]) {
-        let hash = self.members.hash;
+        let hash = self.members_hash;
         let term = self.term_to_promise(missing);
         let proposal = term.map(|term| Proposal { term, members: hash });
         if let Some(earlier) = self.proposal
@@ -686,15 +652,15 @@ impl StableView {
         }
         self.proposal = proposal;
         if let Some(term) = term {
-            self.voters.promise(&self.members.peers, term);
+            self.voters.promise(&self.seen.members, term);
         }
     }
 
     /// Returns the term in which the members may become the voters: a later one if that drops a
     /// voter, the current one if no voter is missing, and otherwise `None`.
     fn term_to_promise(&self, missing: &[Peer]) -> Option<Term> {
-        let Members { peers: members, hash } = &self.members;
-        let is_drop = |proposal: Proposal| proposal.members == *hash && proposal.term > self.voters.term();
+        let is_drop =
+            |proposal: Proposal| proposal.members == self.members_hash && proposal.term > self.voters.term();
         let of_members = self.statements.proposals().filter(|(peer, _)| self.is_member(peer));
         let proposals = of_members.map(|(_, proposal)| proposal);
         let proposed_by_peer =
@@ -702,7 +668,7 @@ impl StableView {
         let may_begin = self.seen.is_agreed && (proposed_by_peer.is_some() || self.should_propose(missing));
         let has_promised = self.proposal.is_some_and(is_drop);
         if (has_promised || may_begin) && self.has_majority() {
-            let least = self.voters.next_term(members).max(self.withdrawn_term.after_withdrawal());
+            let least = self.voters.next_term(&self.seen.members).max(self.withdrawn_term.after_withdrawal());
             return Some(least.max(proposed_by_peer.unwrap_or(Term::ALONE)));
         }
         if missing.is_empty() { Some(self.voters.term()) } else { None }
@@ -710,56 +676,48 @@ impl StableView {
 
     /// Returns `true` if it is time to drop the missing voters, and no other member must propose that first.
     fn should_propose(&self, missing: &[Peer]) -> bool {
-        if missing.is_empty() {
+        if missing.is_empty() || self.other_members().any(|peer| *peer < self.me) {
             return false;
         }
-        let absent = self.absent_voters();
         let is_overdue = |voter: &Peer| !self.absences.is_awaited(voter, self.now);
-        let mut earlier_members = self.other_members().filter(|(peer, _)| **peer < self.me);
-        match earlier_members.find(|(_, voting)| *voting != Voting::Silent) {
-            Some((first, Voting::Nominations)) => self.statements.has_nominated(first, &absent),
-            Some(_) => false,
-            None if self.has_older_member() => missing.iter().all(is_overdue),
-            None => {
-                let installed = self.voters.installed();
-                let has_newcomer = self.seen.members.keys().any(|peer| !installed.contains(peer));
-                has_newcomer || !self.seen.draining.is_empty() || missing.iter().any(is_overdue)
-            }
+        if self.rules.breaks(VoteMutation::StandStill) {
+            return missing.iter().all(is_overdue);
         }
+        let installed = self.voters.installed();
+        let has_newcomer = self.seen.members.iter().any(|peer| !installed.contains(peer));
+        has_newcomer || !self.seen.draining.is_empty() || missing.iter().any(is_overdue)
     }
 
     /// Installs the proposal once all members have promised it.
     fn count_votes(&mut self) {
         let Some(proposal) = self.proposal else { return };
         if proposal.term > self.voters.term() {
-            let absent = self.absent_voters();
-            let accepts = |(peer, voting)| self.statements.accepts_drop(peer, voting, proposal, &absent);
-            if self.other_members().all(accepts) {
+            let accepts = |peer| self.statements.votes_for(peer, proposal);
+            if self.other_members().all(accepts) || self.rules.breaks(VoteMutation::DropAlone) {
                 self.install_members(proposal.term);
             }
         } else if self.seen.is_agreed {
             // A node that has only ever been alone keeps its term, so that it adopts the voters of the first cluster
             // that it meets.
             let has_cluster = self.has_agreed_with_peer || proposal.term > Term::ALONE;
-            let accepts = |(peer, voting)| {
-                self.statements.accepts_agreed(peer, voting, proposal.term)
-                    || self.statements.lists(peer, proposal)
+            let accepts = |peer| {
+                self.statements.accepts_agreed(peer, proposal.term) || self.statements.lists(peer, proposal)
             };
             if has_cluster && self.other_members().all(accepts) {
                 self.install_members(proposal.term.max(Term::FIRST));
             }
-        } else if self.other_members().all(|(peer, _)| self.statements.lists(peer, proposal)) {
-            self.voters.grow(self.members());
+        } else if self.other_members().all(|peer| self.statements.lists(peer, proposal)) {
+            self.voters.grow(self.seen.members.clone());
         }
     }
 
     /// Makes the current members the only set of voters, in `term`. A member that had been given up no longer is.
     fn install_members(&mut self, term: Term) {
-        self.voters.install(self.members(), term);
+        self.voters.install(self.seen.members.clone(), term);
         if let Some(proposal) = &mut self.proposal {
             proposal.term = term;
         }
-        self.absences.forget_given_up(|peer| self.seen.members.contains_key(peer));
+        self.absences.forget_given_up(|peer| self.seen.members.contains(peer));
     }
 
     /// Lets a minority continue once new nodes have replaced the missing ones (rule 6).
@@ -856,20 +814,15 @@ impl StableView {
                 ended.push(peer.clone());
             }
         }
-        let mut departures = Departures {
+        Departures {
             stable: Vec::new(),
             absent: self.absent().map(|(peer, _)| peer.clone()).collect(),
             ended,
             given_up: self.with_fate(Fate::GivenUp).filter(is_named).cloned().collect(),
-        };
-        if self.was_given_up(to) {
-            departures.given_up.push(to.clone());
         }
-        older::add_vote(&mut departures, &self.voters, self.proposal);
-        departures
     }
 
-    /// Returns the ballot that accompanies the departures for a peer that reads one.
+    /// Returns the ballot that accompanies the departures.
     pub(crate) fn ballot(&self, now: Duration) -> Ballot {
         Ballot {
             voters: self.voters.clone(),

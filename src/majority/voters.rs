@@ -178,13 +178,6 @@ impl Voters {
         cluster_age::remove_younger(&mut self.sets, members);
     }
 
-    /// Adds `peer` to the installed sets without a vote, because a node of an older release has named it as a voter.
-    pub(super) fn admit(&mut self, peer: &Peer) {
-        for set in self.sets.iter_mut().filter(|set| set.is_installed) {
-            set.peers.insert(peer.clone());
-        }
-    }
-
     /// Removes the nodes that `is_removed` selects from every set.
     pub(super) fn remove(&mut self, is_removed: impl Fn(&Peer) -> bool) {
         if !self.sets.iter().flat_map(|set| &set.peers).any(&is_removed) {

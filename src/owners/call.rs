@@ -17,7 +17,7 @@ use super::host::{Connection, Host, connection};
 use super::kept::Hop;
 use super::lookups::{Location, Mark, Question, back_off};
 use super::name::{Flavor, ServiceName};
-use super::queue::{OLD_CAPACITY, Response};
+use super::queue::{Response, UNTIMED_CAPACITY};
 use super::routes::{Client, RESTART_TIME, Search};
 use super::rules::Mutation;
 use super::sequencer::{Place, Sequencer, SequencerId};
@@ -31,7 +31,6 @@ use crate::requests::wire::{decode, encode};
 use crate::requests::{self, RequestError};
 use crate::runtime::timing::FOREVER;
 use crate::types::{NodeId, Peer};
-use crate::wire::capabilities::Capability;
 
 /// The time that an owner gets to answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -77,17 +76,7 @@ async fn until_kept(driver: &Driver, call: Option<CallId>, to: &Peer) -> CallId 
 }
 
 /// Forwards a call of the node `from` to `to`, and returns the encoded reply.
-///
-/// A caller of release 0.1.2 sends no deadline and does not know `Expired`, so it gets `Busy` instead.
-pub(super) async fn forward(
-    host: &Host,
-    from: NodeId,
-    to: &Peer,
-    call: Bytes,
-    timeout: Duration,
-    has_deadline: bool,
-) -> Bytes {
-    let is_expired = |reply: &Bytes| matches!(postcard::from_bytes(reply), Ok(Outcome::Expired));
+pub(super) async fn forward(host: &Host, from: NodeId, to: &Peer, call: Bytes, timeout: Duration) -> Bytes {
     let id = postcard::from_bytes::<CallHead>(&call).ok().and_then(|head| head.id());
     let bridge_notice = async {
         let call = until_kept(&host.driver, id, to).await;
@@ -100,7 +89,6 @@ pub(super) async fn forward(
         result = send_to(&host.driver, &host.config.name, to, call, timeout, || {}) => result,
     };
     let outcome = match result {
-        Ok(reply) if !has_deadline && is_expired(&reply) => Outcome::Busy,
         Ok(reply) => return reply,
         Err(CallError::Request(RequestError::Busy { .. })) => Outcome::Busy,
         Err(error) if error.may_have_run() => Outcome::InDoubt,
@@ -344,7 +332,7 @@ impl Outgoing {
         self.client.handle_served();
         place.handle_owner(&location.owner.node);
         let budget = self.client.budget_at(&self.first_hop(&location).node);
-        let limit = if self.supports_deadlines(&location.owner) { usize::MAX } else { OLD_CAPACITY };
+        let limit = if self.may_probe(&location.owner) { usize::MAX } else { UNTIMED_CAPACITY };
         let bytes = (self.payload.len() + self.key.encoded_len()).max(MIN_CHARGE);
         let reserved = budget.reserve(place.in_flight(), bytes, limit).await.ok_or(CallError::NoOwner)?;
         Ok((location, reserved))
@@ -431,9 +419,9 @@ impl Outgoing {
         Ok(location)
     }
 
-    /// Asks the owner whether it would admit a call with this envelope. Release 0.1.2 is assumed to.
+    /// Asks the owner whether it would admit a call with this envelope. One that cannot be asked is assumed to.
     async fn probe(&self, location: &Location, envelope: Envelope) -> Result<(), CallError> {
-        if !self.supports_deadlines(&location.owner) {
+        if !self.may_probe(&location.owner) {
             return Ok(());
         }
         let probe = encode(&CallHead::Probe(envelope), b"");
@@ -444,12 +432,12 @@ impl Outgoing {
         }
     }
 
-    /// Returns `true` if `owner` is known to understand deadlines and probes, which release 0.1.2 does not.
-    fn supports_deadlines(&self, owner: &Peer) -> bool {
-        let capabilities = || self.driver.session(owner).and_then(|session| session.capabilities());
+    /// Returns `false` for the owner of a service's partition that this node has no session with, as behind a bridge.
+    /// It gets no probes, so the calls that are open at it are limited to what any queue admits.
+    fn may_probe(&self, owner: &Peer) -> bool {
         self.client.name.flavor == Flavor::Actors
             || owner == self.driver.node.me()
-            || capabilities().is_some_and(|capabilities| capabilities.has(Capability::Deadlines))
+            || self.driver.session(owner).is_some()
     }
 
     /// Returns the bridge, if this node has no link to the owner.

@@ -30,7 +30,6 @@ use crate::requests::{self, Request, RequestError};
 use crate::runtime::sync::Mutex;
 use crate::runtime::timing::FOREVER;
 use crate::types::{NodeId, Peer};
-use crate::wire::capabilities::Capability;
 
 /// The time after which a control message counts as refused. A failed link ends the wait earlier.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -72,15 +71,11 @@ pub(super) fn connection(driver: &Driver, peer: &Peer) -> Option<Connection> {
     })
 }
 
-/// Returns `true` if `node` is this one, or is connected and has the capability `ActorTurns`.
-pub(crate) fn supports_turns(driver: &Driver, node: &NodeId) -> bool {
-    supports(driver, node, Capability::ActorTurns)
-}
-
-/// Returns `true` if `node` is this one, or is connected and has the capability.
-pub(super) fn supports(driver: &Driver, node: &NodeId, capability: Capability) -> bool {
-    let capabilities = driver.session_with(node).and_then(|session| session.capabilities());
-    *node == driver.node.me().node || capabilities.is_some_and(|all| all.has(capability))
+/// Returns `true` if `node` is this one, or has a session with it. A member behind a bridge has none.
+///
+/// Only a session shows which messages a node reads, so some [control messages](Control) are only for such peers.
+pub(crate) fn is_direct(driver: &Driver, node: &NodeId) -> bool {
+    *node == driver.node.me().node || driver.session_with(node).is_some()
 }
 
 /// Sends a control message to the service on `node`.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::host::supports_turns;
+use super::host::is_direct;
 use super::wire::CallId;
 use crate::driver::Driver;
 use crate::requests::handlers::refund_current_request;
@@ -32,7 +32,7 @@ pub(super) struct Hop {
 impl Hop {
     /// Sends the notice to the node from which the call came. It must run in the task that serves the call.
     pub(super) async fn report_kept(&self, driver: &Arc<Driver>) {
-        if supports_turns(driver, &self.node) {
+        if is_direct(driver, &self.node) {
             refund_current_request();
             let notice = encode(&self.call, b"");
             // Without the notice, the call only keeps its share of the caller's budget.

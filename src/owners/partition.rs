@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::host::{Host, supports, supports_turns};
+use super::host::{Host, is_direct};
 use super::roster::MemberRoutes;
 use super::table::{AskedMembers, Support};
 use super::tenant::{Merge, Tenant};
@@ -17,7 +17,6 @@ use super::{Acquired, Inherited};
 use crate::driver::gather::gather;
 use crate::runtime::timing::exponential;
 use crate::types::Peer;
-use crate::wire::capabilities::Capability;
 
 /// The first pause after a refused claim, and between two demands to an owner. Both double up to [`MAX_BACK_OFF`].
 const CLAIM_BACK_OFF: Duration = Duration::from_millis(4);
@@ -84,9 +83,8 @@ impl<'a> Claim<'a> {
                     self.dismiss(&holder, &losers).await?;
                 }
             }
-            // Any other node refuses the grant until its actors have all stopped.
-            for rival in choice.rivals.iter().filter(|rival| supports_turns(&host.driver, &rival.owner.node))
-            {
+            // A rival behind a bridge is not asked. It refuses the grant until its actors have all stopped.
+            for rival in choice.rivals.iter().filter(|rival| is_direct(&host.driver, &rival.owner.node)) {
                 let theirs = self.fetch(rival, choice.grant.token).await?;
                 let losers = merge(&mut state, &rival.owner, &theirs);
                 self.dismiss(&rival.owner, &losers).await?;
@@ -105,7 +103,7 @@ impl<'a> Claim<'a> {
         let driver = &self.host.driver;
         let mut nodes: Vec<Peer> = self.members.routes.keys().cloned().collect();
         nodes.push(driver.node.me().clone());
-        nodes.retain(|peer| supports(driver, &peer.node, Capability::ActorLists));
+        nodes.retain(|peer| is_direct(driver, &peer.node));
         let answers = gather(&driver.runtime, nodes.clone(), |peer| {
             fetch_list(self.host.clone(), peer.clone(), self.partition, root)
         });

@@ -10,8 +10,8 @@ use crate::cache::PartitionId;
 use crate::ring::{Ring, RingConfig, key_hash};
 use crate::types::{Peer, VecMap, VecSet};
 
-/// The partitions that each node [declines](super::failures). A node of release 0.1.2 is not listed, because it does
-/// not know that it should stand in for another.
+/// The partitions that each node [declines](super::failures). A node whose status has yet to arrive is not listed,
+/// and stands in for no other.
 pub(super) type Declined = VecMap<Peer, VecSet<u32>>;
 
 /// One node's partitions.
@@ -28,8 +28,8 @@ pub(super) struct Placement {
     /// The name that is hashed: that of the cache whose primaries the service follows, or of its own cache.
     name: String,
     partitions: u32,
-    /// True if all nodes get equal shares. Only actors that follow no cache can, because release 0.1.2 and caches place
-    /// partitions by the ring.
+    /// True if all nodes get equal shares. Only actors that follow no cache can, because caches place partitions by the
+    /// ring. So do the services of release 0.1.5, and all nodes must choose the same owners.
     is_balanced: bool,
     /// The nodes that get partitions.
     takers: VecSet<Peer>,
@@ -155,7 +155,7 @@ mod tests {
             let wants = |taker: &&Peer| placement.share(taker, &VecMap::new(), declined).wanted.contains(&0);
             placement.takers.iter().filter(wants).cloned().collect::<Vec<_>>()
         };
-        // The third of the others runs release 0.1.2.
+        // The third of the others has sent no status yet.
         let mut declined = Declined::from([(first.clone(), [0].into()), (others[0].clone(), [0].into())]);
         assert_eq!(wanting(&declined), [first]);
         declined.insert(others[1].clone(), [1].into());

@@ -22,9 +22,9 @@ use crate::requests::handlers::MIN_CHARGE;
 use crate::runtime::sync::Mutex;
 use crate::runtime::timing::FOREVER;
 
-/// The size above which calls without a deadline are refused. Their callers run release 0.1.2, and would otherwise
-/// spend their whole budget on one queue.
-pub(super) const OLD_CAPACITY: usize = 1 << 20;
+/// The size above which calls without a deadline are refused. Release 0.1.5 sends those in the first round trip of
+/// a link, and they would otherwise wait in the queue for any time.
+pub(super) const UNTIMED_CAPACITY: usize = 1 << 20;
 /// The time after which the application's code counts as stuck, if it has not asked for the next call.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ struct Waiting {
 }
 
 impl Waiting {
-    /// Returns the bytes with which the call counts against `OLD_CAPACITY`.
+    /// Returns the bytes with which the call counts against `UNTIMED_CAPACITY`.
     fn charge(&self) -> usize {
         self.job.call.payload.len().max(MIN_CHARGE)
     }
@@ -144,7 +144,7 @@ impl Queue {
         if state.is_closed {
             return Err(Outcome::NotOwner);
         }
-        if deadline.is_none() && state.bytes > 0 && state.bytes + waiting.charge() > OLD_CAPACITY {
+        if deadline.is_none() && state.bytes > 0 && state.bytes + waiting.charge() > UNTIMED_CAPACITY {
             return Err(Outcome::Busy);
         }
         state.busy.get_or_insert_with(|| Busy { key: waiting.job.call.key.clone(), since: waiting.arrived });
@@ -300,5 +300,23 @@ impl<'a> KeptReply<'a> {
 impl Drop for KeptReply<'_> {
     fn drop(&mut self) {
         self.0.state.lock().kept -= 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::golden::peer;
+
+    #[tokio::test]
+    async fn only_calls_without_a_deadline_are_refused_by_a_full_queue() {
+        let queue = Queue::new(&Arc::default());
+        let push = |deadline| {
+            let payload = vec![0; UNTIMED_CAPACITY].into();
+            queue.push(Call { from: peer("a").node, key: "k".into(), payload, deadline }, false)
+        };
+        let _first = push(None).unwrap();
+        assert_eq!(push(None).err(), Some(Outcome::Busy));
+        assert!(push(Some(Instant::now() + STUCK_AFTER)).is_ok());
     }
 }

@@ -34,17 +34,13 @@ pub(super) async fn collect(host: Arc<Host>, partition: u32) {
     }
 }
 
-/// Asks the owner once, and reports the losses that its receipt shows. Returns `true` if the wait has ended, as it does
-/// at once for an owner of release 0.1.2, which gives no receipts.
+/// Asks the owner once, and reports the losses that its receipt shows. Returns `true` if the wait has ended.
 async fn ask_owner(host: &Host, partition: u32) -> bool {
     let Some((owner, handed)) = host.table.lock().awaited_receipt(partition) else { return false };
-    let gives_receipts = !host.roster.lock().runs_0_1_2(&owner);
-    if gives_receipts {
-        let question = Control::Receipt { partition, since: handed.since() };
-        let (Answer::Receipt(receipt), keys) = host.ask(&owner, &question).await else { return false };
-        report_losses(host, partition, handed.lost_by(receipt));
-        report_failing_keys(host, &owner, &keys);
-    }
+    let question = Control::Receipt { partition, since: handed.since() };
+    let (Answer::Receipt(receipt), keys) = host.ask(&owner, &question).await else { return false };
+    report_losses(host, partition, handed.lost_by(receipt));
+    report_failing_keys(host, &owner, &keys);
     // After the report, because this may end a drain.
     host.table.lock().handle_receipt(partition, handed);
     true

@@ -1,7 +1,7 @@
 //! The exchange of statuses with a member, which renews the [lease](super::lease) of the node that asks.
 //!
-//! Members with a link and the capability `ShortRenewals` send each other a [`Renewal`], which has only the
-//! [changes](super::delta) of the status. The others send the whole status each time.
+//! Members with a link send each other a [`Renewal`], which has only the [changes](super::delta) of the status. Through
+//! a bridge, they send the whole status each time. So does release 0.1.5 in the first round trip of a link.
 //!
 //! Invariant: in either form, a message counts for a lease only if its receiver has the sender's status as of then.
 
@@ -14,12 +14,10 @@ use super::roster::{Reception, Route};
 use super::wire::{Answer, Contents, Control, Renewal, Status};
 use crate::requests::wire::encode;
 use crate::types::{NodeId, Peer};
-use crate::wire::capabilities::Capability;
 
 /// Exchanges statuses with a member. Returns `true` if it has renewed this node's lease.
 pub(super) async fn ask(host: &Host, peer: &Peer, route: &Route) -> bool {
-    let capabilities = host.driver.session(peer).and_then(|session| session.capabilities());
-    if route.is_bridged() || !capabilities.is_some_and(|all| all.has(Capability::ShortRenewals)) {
+    if route.is_bridged() || host.driver.session(peer).is_none() {
         return ask_whole(host, peer).await.is_accepted();
     }
     let mut reception = ask_short(host, peer).await;
@@ -91,7 +89,7 @@ fn status_for(host: &Host, peer: &Peer) -> (Status, Bytes) {
 }
 
 fn handle_whole(host: &Host, status: Status, payload: &[u8], asked: Option<Duration>) -> Reception {
-    let payload = postcard::from_bytes(payload).ok();
+    let Ok(payload) = postcard::from_bytes(payload) else { return Reception::NoMember };
     let reception = host.roster.lock().handle_status(status, payload, asked, host.driver.now());
     wake_watcher(host, reception);
     reception

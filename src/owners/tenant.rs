@@ -118,9 +118,7 @@ pub(super) fn serve_call<T: Tenant>(
     let from = request.from.clone();
     let deadline = request.deadline;
     if let CallHead::Forward { to, timeout } = head {
-        return Box::pin(
-            async move { forward(&host, from, &to, payload, timeout, deadline.is_some()).await },
-        );
+        return Box::pin(async move { forward(&host, from, &to, payload, timeout).await });
     }
     let id = head.id();
     match tenant.admit(head, payload, deadline) {
@@ -139,7 +137,7 @@ pub(super) fn serve_call<T: Tenant>(
             let tenant = tenant.clone();
             Box::pin(async move {
                 let timeout = deadline.map_or(FOREVER, |end| end.saturating_duration_since(Instant::now()));
-                let response = forward(&host, from, &to, call, timeout, true).await;
+                let response = forward(&host, from, &to, call, timeout).await;
                 if postcard::from_bytes(&response) == Ok(Outcome::NotOwner) {
                     tenant.stop_passing(&key);
                 }

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::branch::Branch;
-use super::host::{Host, supports_turns};
+use super::host::{Host, is_direct};
 use super::lease::Terms;
 use super::name::Flavor;
 use super::placement::{Placement, Share};
@@ -342,7 +342,7 @@ async fn send_reports(host: &Host, peer: &Peer) -> bool {
 async fn promote(host: Arc<Host>, partition: u32, before: Branch) {
     loop {
         let Some(owner) = host.table.lock().promoter(partition, before) else { return };
-        if supports_turns(&host.driver, &owner.node)
+        if is_direct(&host.driver, &owner.node)
             && let (Answer::Done, _) = host.ask(&owner, &Control::Promote { partition, before }).await
         {
             return;

@@ -94,14 +94,14 @@ pub(crate) struct Status {
     pub(crate) departures: Departures,
 }
 
-/// Follows a [`Status`]. Release 0.1.2 neither sends nor reads it.
+/// Follows a [`Status`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StatusPayload {
     pub(crate) ballot: Ballot,
     pub(crate) tenancy: Tenancy,
 }
 
-/// Stands for a [`Status`] and its payload, between members that have a link and the capability `ShortRenewals`.
+/// Stands for a [`Status`] and its payload, between members that have a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Renewal {
     /// The sender's incarnation. The link tells its name.
@@ -128,7 +128,7 @@ pub(crate) struct Tenancy {
     pub(crate) has_actors: bool,
     /// True if the latest start of an actor there has failed.
     pub(crate) fails_starts: bool,
-    /// Release 0.1.3 neither sends nor reads it, so it must end the message.
+    /// It is left out while it is ordinary, so it must end the message.
     #[serde(skip_serializing_if = "Standing::is_ordinary", deserialize_with = "default_if_absent")]
     pub(crate) standing: Standing,
 }
@@ -138,8 +138,7 @@ pub(crate) struct Tenancy {
 pub(crate) struct Standing {
     /// True while the node's side runs actors through a minority's takeover in which it took part.
     pub(crate) is_forked: bool,
-    /// The timeout of its drain, while it has actors. Release 0.1.4 neither sends nor reads it, so it must end the
-    /// message.
+    /// The timeout of its drain, while it has actors. `None` is left out, so it must end the message.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "default_if_absent")]
     pub(crate) drain_timeout: Option<Duration>,
 }
@@ -216,21 +215,20 @@ pub(crate) enum Control {
     /// Asks the owner for a receipt for the states that the ownership with token `since` was given.
     Receipt { partition: u32, since: u64 },
     /// Asks the key's owner whether its actor starts, and waits for the result: `Started`. With `demand`, the owner
-    /// starts an actor if the key has none. Needs the capability `ActorTurns`.
+    /// starts an actor if the key has none. Only for a direct peer.
     Start { key: Term, demand: bool },
-    /// Ends the receiver's leaving actors whose rivals have won, and answers `Done` once they have stopped. Needs the
-    /// capability `ActorTurns`.
+    /// Ends the receiver's leaving actors whose rivals have won, and answers `Done` once they have stopped.
     Dismiss { partition: u32, actors: Vec<ActorId> },
     /// The short form of `Status`. It is answered by `Renewed`, `UnknownStatus` or `Refused`.
     Renew(Renewal),
     /// Like `Resume`, for an actor that a minority has started without the key's state, under the ownership with
-    /// the token `since`. Needs the capability `ActorTurns`.
+    /// the token `since`. Only for a direct peer.
     ResumeSubstitute { resume: Box<Resume>, since: u64 },
     /// Tells the owner that its side, which took over from the branch `before` as a minority, is now the majority.
-    /// Needs the capability `ActorTurns`.
+    /// Only for a direct peer.
     Promote { partition: u32, before: Branch },
     /// Asks for a page of the receiver's leaving actors, with which the sender begins a state of this `root`. The
-    /// answer is `Listed`, or `Done` if there is no list. Needs the capability `ActorLists`.
+    /// answer is `Listed`, or `Done` if there is no list. Only for a direct peer.
     List { partition: u32, root: u64, from: ActorId },
 }
 
@@ -260,8 +258,7 @@ pub(crate) enum Answer {
     AtRest {
         begun: u64,
     },
-    /// A `Vec<Term>` follows, with keys whose states are kept although they do not start. Releases before 0.1.5 neither
-    /// write nor read it.
+    /// A `Vec<Term>` follows, with keys whose states are kept although they do not start.
     Receipt(Receipt),
     Started(bool),
     Renewed(Renewal),
@@ -304,7 +301,7 @@ pub(crate) enum CallHead {
         to: Peer,
         timeout: Duration,
     },
-    /// Asks whether the call would be admitted. Needs the capability `Deadlines`.
+    /// Asks whether the call would be admitted.
     Probe(Envelope),
     /// A message to an actor that expects a reply, and one that does not.
     Ask(Envelope),

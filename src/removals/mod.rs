@@ -12,11 +12,10 @@ use self::action::{Action, Closings};
 use crate::driver::Driver;
 use crate::driver::extension::Extension;
 use crate::muster::Muster;
-use crate::requests::{self, Handler, Replies, Request, RequestError, wire};
+use crate::requests::{self, Handler, Replies, Request, wire};
 use crate::runtime::coop;
 use crate::types::sort::sort;
 use crate::types::{Group, NameError, NodeId};
-use crate::wire::capabilities::Capability;
 
 const HANDLER: &str = "muster.removals";
 
@@ -33,7 +32,7 @@ pub struct Removal {
     /// The nodes that may still have such members, sorted: they did not confirm within `rpc_timeout`, or have
     /// [vanished](crate::guide::failures#missing-nodes). A stalled node may carry the removal out when it resumes.
     pub missing: Vec<NodeId>,
-    /// The nodes that have removed no member because their release is older than 0.1.4, sorted.
+    /// Always empty, because every node that can join the cluster carries removals out.
     pub outdated: Vec<NodeId>,
 }
 
@@ -145,10 +144,10 @@ async fn run(driver: &Arc<Driver>, selected: Group, action: Action) -> Result<Re
     if driver.is_stopped() {
         return Err(RemovalError::Interrupted);
     }
-    Ok(summarize(driver, replies))
+    Ok(summarize(replies))
 }
 
-fn summarize(driver: &Driver, Replies { replies, failed }: Replies) -> Removal {
+fn summarize(Replies { replies, failed }: Replies) -> Removal {
     let mut removal = Removal::default();
     for (node, reply) in replies {
         match wire::decode(&reply) {
@@ -156,16 +155,7 @@ fn summarize(driver: &Driver, Replies { replies, failed }: Replies) -> Removal {
             None => removal.missing.push(node),
         }
     }
-    for (node, error) in failed {
-        // A node that is shutting down has no handler either.
-        let capabilities = driver.session_with(&node).and_then(|session| session.capabilities());
-        let is_old = capabilities.is_some_and(|all| !all.has(Capability::Removals));
-        if is_old && matches!(error, RequestError::NoSuchHandler { .. }) {
-            removal.outdated.push(node);
-        } else {
-            removal.missing.push(node);
-        }
-    }
+    removal.missing.extend(failed.into_keys());
     sort(&mut removal.missing);
     removal
 }

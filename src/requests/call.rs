@@ -12,14 +12,12 @@ use super::wire::{self, Address, Status, Timed};
 use super::{Handlers, MAX_NAME_LEN, Request, RequestError, is_reserved};
 use crate::driver::calls::CallError;
 use crate::driver::gather::gather;
-use crate::driver::session::Session;
 use crate::driver::{Driver, counting, missing};
 use crate::muster::Muster;
 use crate::runtime::coop;
 use crate::runtime::timing::FOREVER;
 use crate::types::{Group, NodeId, VecSet};
 use crate::wire::calls::{Declined, Service};
-use crate::wire::capabilities::Capability;
 
 /// The longest wait for the router's list of holders. Without it, every node is asked.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -41,10 +39,8 @@ struct Outgoing {
     address: Address,
     payload: Bytes,
     deadline: Instant,
-    /// The encoded request, which all recipients share: one form with the timeout, and one without it for older
-    /// releases.
-    timed_body: OnceLock<Bytes>,
-    plain_body: OnceLock<Bytes>,
+    /// The encoded request, which all recipients share.
+    body: OnceLock<Bytes>,
 }
 
 impl Outgoing {
@@ -67,8 +63,7 @@ impl Outgoing {
             address,
             payload,
             deadline: Instant::now() + timeout.min(FOREVER),
-            timed_body: OnceLock::new(),
-            plain_body: OnceLock::new(),
+            body: OnceLock::new(),
         })
     }
 
@@ -140,8 +135,11 @@ impl Outgoing {
         let Some(session) = self.driver.session_with(&node) else {
             return Err(RequestError::NoSuchNode { node });
         };
-        let (service, body) = self.encode_for(&session);
-        match self.driver.call_and_report(&session.peer, service, body, FOREVER, on_sent).await {
+        match self
+            .driver
+            .call_and_report(&session.peer, Service::TimedRequests, self.body(), FOREVER, on_sent)
+            .await
+        {
             Ok(body) => wire::decode(&body).ok_or(RequestError::BadReply { node }),
             Err(CallError::Declined(Declined::Unknown | Declined::Malformed)) => {
                 Ok((Status::NoSuchHandler, Bytes::new()))
@@ -163,18 +161,12 @@ impl Outgoing {
         }
     }
 
-    /// Returns the service and the body for the peer of `session`: with the timeout only if the peer is known to read
-    /// it.
-    fn encode_for(&self, session: &Session) -> (Service, Bytes) {
-        if !session.capabilities().is_some_and(|all| all.has(Capability::Deadlines)) {
-            let body = self.plain_body.get_or_init(|| wire::encode(&self.address, &self.payload));
-            return (Service::Requests, body.clone());
-        }
-        let body = self.timed_body.get_or_init(|| {
+    fn body(&self) -> Bytes {
+        let body = self.body.get_or_init(|| {
             let timeout = self.deadline.saturating_duration_since(Instant::now());
             wire::encode(&Timed { address: self.address.clone(), timeout }, &self.payload)
         });
-        (Service::TimedRequests, body.clone())
+        body.clone()
     }
 
     /// Sends the request to all nodes that may hold `group`, in parallel.

@@ -34,7 +34,7 @@ pub enum ServeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
-    /// The node serves no handler under the name, or runs a release without requests.
+    /// The node serves no handler under the name.
     #[error("the request did not run: node {node} has no handler {handler:?}")]
     NoSuchHandler {
         /// The node that was asked.

@@ -49,7 +49,7 @@ pub struct Request {
     /// The caller's payload.
     pub payload: Bytes,
     /// When the caller stops waiting for the reply, plus the time that the request took to arrive. `None` if the caller
-    /// runs release 0.1.2, or has only just connected.
+    /// runs release 0.1.5 and has only just connected.
     pub deadline: Option<Instant>,
 }
 
@@ -325,8 +325,6 @@ impl Extension for Handlers {
         };
         Some(match self.start(driver, &handler, request, reply) {
             Ok(()) => Served::Later,
-            // Release 0.1.2 cannot decode `ShuttingDown`.
-            Err(Status::ShuttingDown) if service == Service::Requests => answer_now(Status::NoSuchHandler),
             Err(status) => answer_now(status),
         })
     }
@@ -469,4 +467,28 @@ fn register(
     }
     state.insert(name.clone(), function, max_reply_len);
     Ok(Handler { driver: Arc::downgrade(driver), name })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::memory::Network;
+
+    // Catches: declining the requests that release 0.1.5 sends in the first round trip of a link.
+    #[tokio::test(start_paused = true)]
+    async fn a_request_without_a_deadline_is_served() {
+        let network = Network::new();
+        let a = Muster::builder("test").transport(network.node("a")).start().await.unwrap();
+        let b = Muster::builder("test").transport(network.node("b")).start().await.unwrap();
+        let echo = |request: Request| {
+            assert_eq!(request.deadline, None);
+            std::future::ready(request.payload)
+        };
+        let _handler = serve(b.driver(), "echo".into(), usize::MAX, echo).unwrap();
+        tokio::time::sleep(Duration::from_secs(5)).await;
+
+        let body = wire::encode(&Address { handler: "echo".into(), group: None }, b"x");
+        let call = a.driver().call_and_report(b.driver().node.me(), Service::Requests, body, FOREVER, || {});
+        assert_eq!(wire::decode(&call.await.unwrap()), Some((Status::Replied, "x".into())));
+    }
 }

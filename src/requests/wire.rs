@@ -1,4 +1,4 @@
-//! The bodies of a call to `Service::Requests`: a head in postcard's encoding, and then the payload.
+//! The bodies of requests and responses: a head in postcard's encoding, and then the payload.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::Group;
 
-/// The head of a request.
+/// The head of a request to `Service::Requests`, which release 0.1.5 uses in the first round trip of a link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Address {
     pub(crate) handler: String,
@@ -32,7 +32,6 @@ pub(crate) enum Status {
     Busy,
     Panicked,
     ReplyTooLarge,
-    /// Sent only in response to a [`Timed`] request.
     ShuttingDown,
 }
 

@@ -28,8 +28,7 @@ pub struct Health {
     /// that move here. It ignores an actor's state that fails on every node.
     ///
     /// A node that joins the majority passes only once it votes in the scope, in each service and in each cache that is
-    /// not `Strong`, so that it counts if another node crashes next. It does not wait for that beside a broken link, or
-    /// beside release 0.1.2 or earlier.
+    /// not `Strong`, so that it counts if another node crashes next. It does not wait for that beside a broken link.
     ///
     /// It waits for a transfer however long that takes. A partition that lacks owners or a majority stops counting 5 s
     /// after the last change among the cache's nodes. So the check passes on the first node that has a new cache, and

@@ -20,14 +20,12 @@ const NOMINATION_TTL: Duration = Duration::from_secs(3);
 pub(super) struct Nomination {
     /// Take over even without a quorum.
     accept_loss: bool,
-    /// Take over even if another replica is more advanced.
-    replace: bool,
     until: Duration,
 }
 
 impl Nomination {
-    pub(super) fn new(accept_loss: bool, replace: bool, ctx: Context<'_>) -> Self {
-        Self { accept_loss, replace, until: ctx.now.saturating_add(NOMINATION_TTL) }
+    pub(super) fn new(accept_loss: bool, ctx: Context<'_>) -> Self {
+        Self { accept_loss, until: ctx.now.saturating_add(NOMINATION_TTL) }
     }
 }
 
@@ -72,11 +70,6 @@ impl Candidacy {
     /// Returns true if this node is acting on an operator's `accept_loss`.
     pub(super) fn is_loss_accepted(&self, now: Duration) -> bool {
         self.nomination.as_ref().is_some_and(|nomination| nomination.accept_loss && now < nomination.until)
-    }
-
-    /// Returns true if this node is nominated to take over even if another replica is more advanced.
-    pub(super) fn may_replace(&self) -> bool {
-        self.nomination.as_ref().is_some_and(|nomination| nomination.replace)
     }
 
     /// Returns the time until which this node waits for its successor, if it does.

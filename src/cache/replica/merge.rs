@@ -21,10 +21,6 @@
 //! * If the primary has purged tombstones that the replica missed, it checks the offered records against the keys that
 //!   it remembers. If those were too many, it adopts no record that it may have deleted ([`CacheEvent::Discarded`]),
 //!   unless the two histories [began apart](began_apart).
-//! * While a participant runs release 0.1.1 or earlier, that release's rule applies: the higher version wins, and a
-//!   replica that has missed purged tombstones is discarded, even if it is the primary's. Three replicas can then
-//!   replace each other in a cycle. So a primary that is to be replaced first discards the replicas that lose to its
-//!   own, and accepts no operation meanwhile.
 //! * The logs of a younger cluster rank below the primary's, like those of a minority.
 //! * The records that either side has loaded since the divergence are deleted.
 //! * A counter that the primary's side has restarted in an empty partition is added to the offered record.
@@ -33,7 +29,6 @@
 use std::collections::BTreeSet;
 
 use super::message::ReplicaMessage;
-use super::primary::Leading;
 use super::quorum::is_prefix;
 use super::rank::EpochRank;
 use super::stream::Phase;
@@ -41,7 +36,7 @@ use super::{CacheEvent, Context, Mutation, Overtaking, Replica, Role};
 use crate::cache::error::CacheError;
 use crate::cache::kind::CacheKind;
 use crate::cache::operation::{WriteOp, log};
-use crate::cache::store::{Cursor, Entry, Loser, MergePlan, Purges, SnapshotHeader, Store, Write};
+use crate::cache::store::{Cursor, Entry, Loser, Purges, SnapshotHeader, Store, Write};
 use crate::cache::term::{Record, Term};
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
@@ -56,11 +51,10 @@ const MAX_REPORTED_CONFLICTS: usize = 1 << 16;
 #[derive(Debug)]
 pub(super) struct IncomingMerge {
     header: SnapshotHeader,
-    /// `None` until `Want` has been sent.
-    plan: Option<MergePlan>,
-    /// True if the primary's write wins for a key that both sides have written. Only the last write that the two
-    /// replicas share is then taken from `plan`. False while a participant runs release 0.1.1 or earlier.
-    is_ranked: bool,
+    /// True once `Want` has been sent.
+    is_requested: bool,
+    /// The last write that the two replicas shared at that time.
+    common: Option<Version>,
     /// The number of the next chunk.
     next_chunk_number: u64,
     pending: Option<UncommittedChunk>,
@@ -77,11 +71,7 @@ struct UncommittedChunk {
 
 impl IncomingMerge {
     pub(super) fn new(header: SnapshotHeader) -> Self {
-        Self { header, plan: None, is_ranked: false, next_chunk_number: 0, pending: None }
-    }
-
-    fn discards_replica(&self) -> bool {
-        matches!(self.plan, Some(MergePlan::KeepOurs { .. }))
+        Self { header, is_requested: false, common: None, next_chunk_number: 0, pending: None }
     }
 }
 
@@ -106,30 +96,11 @@ fn mark_reported(reported: &mut BTreeSet<(Version, u64)>, loser: &Loser) -> bool
     if reported.len() >= MAX_REPORTED_CONFLICTS { !reported.contains(&write) } else { reported.insert(write) }
 }
 
-/// Returns the last write that both replicas share.
-fn common_write(plan: &MergePlan) -> Option<&Version> {
-    let (MergePlan::Merge { common } | MergePlan::KeepOurs { common } | MergePlan::KeepTheirs { common }) =
-        plan;
-    common.as_ref()
-}
-
-/// Returns the peer whose replica must replace the primary's `store`, by the rule of release 0.1.1 and earlier.
-pub(super) fn replacing_peer<'a>(leading: &'a Leading, store: &Store, ctx: Context<'_>) -> Option<&'a Peer> {
-    if ctx.members.all_support_splits {
-        return None;
-    }
-    let replaces = |merging: &IncomingMerge| {
-        merging.plan.is_none() && matches!(store.merge_plan(&merging.header), MergePlan::KeepTheirs { .. })
-    };
-    let (peer, _) = leading.merges.iter().find(|(_, merging)| replaces(merging))?;
-    Some(peer)
-}
-
-/// Returns the purged deletes of `store` that win against the records of the replica `theirs`.
-fn winning_purges(store: &Store, theirs: &SnapshotHeader, plan: &MergePlan, ctx: Context<'_>) -> Purges {
+/// Returns the purged deletes of `store` that win against the records of the offering replica.
+fn winning_purges(store: &Store, merging: &IncomingMerge, ctx: Context<'_>) -> Purges {
     if ctx.kind == CacheKind::Logs || ctx.rules.breaks(Mutation::PurgedDeletesForgotten) {
         Purges::Ignored
-    } else if common_write(plan).is_none() && began_apart(store, theirs, ctx) {
+    } else if merging.common.is_none() && began_apart(store, &merging.header, ctx) {
         Purges::Remembered
     } else {
         Purges::Possible
@@ -182,7 +153,7 @@ impl Replica {
 
     // ---- the primary
 
-    /// Plans each new merge and sends `Want`. Steps down once another replica can replace this one.
+    /// Begins each new merge, and sends `Want`.
     pub(super) fn request_offers(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
         if !leading.effective || leading.hand_over.is_running() {
@@ -190,36 +161,18 @@ impl Replica {
         }
         let mut wanted = Vec::new();
         let mut discarded = Vec::new();
-        let replaced_by = replacing_peer(leading, &self.store, ctx).cloned();
         let mut commons = Vec::new();
-        for (peer, merging) in leading.merges.iter_mut().filter(|(_, merging)| merging.plan.is_none()) {
-            let plan = self.store.merge_plan(&merging.header);
-            match &plan {
-                MergePlan::Merge { .. } if replaced_by.is_none() => {}
-                MergePlan::KeepOurs { common } | MergePlan::KeepTheirs { common }
-                    if ctx.members.all_support_splits =>
-                {
-                    let theirs_are_known = merging.header.purged_through <= *common;
-                    let is_complete =
-                        theirs_are_known && self.store.retention().knows_deletes_after(common.as_ref());
-                    if !is_complete && ctx.kind == CacheKind::Records {
-                        discarded.push((peer.clone(), common.clone()));
-                    }
-                }
-                MergePlan::KeepOurs { common } => discarded.push((peer.clone(), common.clone())),
-                // These are left to the next primary.
-                MergePlan::Merge { .. } | MergePlan::KeepTheirs { .. } => continue,
+        for (peer, merging) in leading.merges.iter_mut().filter(|(_, merging)| !merging.is_requested) {
+            let common = self.store.common_write(&merging.header);
+            let knows_all_deletes = merging.header.purged_through <= common
+                && self.store.retention().knows_deletes_after(common.as_ref());
+            if !knows_all_deletes && ctx.kind == CacheKind::Records {
+                discarded.push((peer.clone(), common.clone()));
             }
-            commons.push(common_write(&plan).cloned());
-            merging.plan = Some(plan);
-            merging.is_ranked = ctx.members.all_support_splits;
+            commons.push(common.clone());
+            merging.is_requested = true;
+            merging.common = common;
             wanted.push(peer.clone());
-        }
-        if let Some(peer) = replaced_by
-            && !leading.merges.values().any(IncomingMerge::discards_replica)
-        {
-            self.step_down(ctx);
-            return self.nominate(&peer, true, ctx);
         }
         let Some(common) = commons.into_iter().min() else { return };
         let epoch = leading.config.epoch.clone();
@@ -258,23 +211,24 @@ impl Replica {
             return;
         }
         let Some(merging) = leading.merges.get_mut(from) else { return };
-        let Some(plan) = &merging.plan else { return };
-        if merging.pending.is_some() || merging.next_chunk_number != offered.number {
+        if !merging.is_requested || merging.pending.is_some() || merging.next_chunk_number != offered.number {
             return;
         }
         self.store.unload(&mut offered.entries);
         let met_at = ctx.members.side.overtaking.target;
         let predates_meeting =
             merging.header.applied.as_ref().is_some_and(|end| EpochRank::of(&end.epoch) < met_at);
-        if ctx.kind == CacheKind::Logs && predates_meeting && common_write(plan).is_none() {
+        if ctx.kind == CacheKind::Logs && predates_meeting && merging.common.is_none() {
             log::demote_heads(&mut offered.entries);
         }
-        let adds = merging.is_ranked && !ctx.rules.breaks(Mutation::CountersStayRestarted);
+        let adds = !ctx.rules.breaks(Mutation::CountersStayRestarted);
         let sums = if adds { self.store.add_counters(&mut offered.entries) } else { Vec::new() };
-        let purges = winning_purges(&self.store, &merging.header, plan, ctx);
-        let planned = match merging.is_ranked && !ctx.rules.breaks(Mutation::HigherVersionWins) {
-            true => self.store.plan_adoption(&merging.header, common_write(plan), &offered.entries, purges),
-            false => self.store.plan_merge(plan, &offered.entries),
+        let purges = winning_purges(&self.store, merging, ctx);
+        let common = merging.common.as_ref();
+        let planned = if ctx.rules.breaks(Mutation::HigherVersionWins) {
+            self.store.plan_merge(common, &offered.entries)
+        } else {
+            self.store.plan_adoption(&merging.header, common, &offered.entries, purges)
         };
         let Ok((write, losers)) = planned else { return };
         let mut rescued = match ctx.kind {

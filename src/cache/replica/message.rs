@@ -140,8 +140,7 @@ pub enum ReplicaMessage {
         /// True if the sender knows `config` to be effective.
         effective: bool,
     },
-    /// Asks the receiver to take over: its replica is more advanced than the sender's, or must replace it
-    /// after a split.
+    /// Asks the receiver to take over: its replica is more advanced than the sender's.
     Nominate {
         /// The highest epoch that the sender has promised. The takeover must use a later one.
         seen: Epoch,
@@ -151,8 +150,7 @@ pub enum ReplicaMessage {
         effective: bool,
         /// True if the operator has accepted the loss of committed writes.
         accept_loss: bool,
-        /// True if the receiver's replica replaces the others even if they are more advanced, because it has
-        /// purged tombstones that they never saw.
+        /// Sent as `false`, and never read.
         replace: bool,
     },
     /// Forwards an operator's acceptance of data loss to the first owner in the view.

@@ -411,8 +411,8 @@ impl Replica {
             M::Refuse { attempt, promised, config, effective } => {
                 self.on_refuse(from, &attempt, promised, config, effective, ctx);
             }
-            M::Nominate { seen, config, effective, accept_loss, replace } => {
-                self.on_nominate(&seen, config, effective, Nomination::new(accept_loss, replace, ctx), ctx);
+            M::Nominate { seen, config, effective, accept_loss, replace: _ } => {
+                self.on_nominate(&seen, config, effective, Nomination::new(accept_loss, ctx), ctx);
             }
             M::AcceptLoss => self.on_accept_loss(ctx),
             M::NewConfig { config, lineage, since, effective, goes_on, stream } => {

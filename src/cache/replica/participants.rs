@@ -18,26 +18,20 @@ pub(crate) struct Participants {
     pub(crate) up: VecSet<Peer>,
     /// The participants that are handing their partitions over in order to leave.
     pub(crate) draining: VecSet<Peer>,
-    /// The participants' zones. Empty while a participant's release would place replicas without them.
+    /// The participants' zones.
     pub(crate) zones: Zones,
     /// True if all participants are known: the view is stable, and every node in it has announced whether it
     /// participates.
     pub(crate) complete: bool,
     /// True if every participant has reported the same participants.
     pub(crate) confirmed: bool,
-    /// True if the loss policy lets a partition continue without an operator, and every participant runs a
-    /// release that reports such a loss.
+    /// True if the loss policy lets a partition continue without an operator.
     pub(crate) continues_after_loss: bool,
     /// True if a partition whose missing owners have all ended continues once a remaining one drains. Waiting for an
     /// operator would then lose that replica too.
     pub(crate) continues_on_drain: bool,
-    /// True unless a participant lacks the capability `CacheSplits`. In its release, versions alone decide a merge, and
-    /// the majority's writes have no precedence.
     pub(crate) all_support_splits: bool,
-    /// True unless a participant lacks the capability `VoterTerms`. The majority skips epochs to outrank the other side
-    /// of a split, and in that release it always skips the smaller number; see [`split`](super::split).
     pub(crate) all_take_long_strides: bool,
-    /// The peers that cannot be asked for their copy of a `Strong` partition, for lack of the capability `ClusterAges`.
     #[cfg(feature = "consensus")]
     pub(crate) unsearchable: Vec<Peer>,
     pub(crate) departed: Departed,

@@ -69,7 +69,7 @@ const _: () = assert!(MAX_REPORTED + 3 * CLUSTER_LEAD < MAX_NUMBER);
 /// How far a side that has a majority of its voters gets ahead.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Stride {
-    /// The side is provisional, or a participant runs a release that takes no long strides.
+    /// The side is provisional.
     Short,
     Long,
 }

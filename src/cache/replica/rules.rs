@@ -1,5 +1,8 @@
 //! The mutations of the cache protocol: deliberate bugs that the checkers must detect.
 
+#[cfg(feature = "testing")]
+use crate::majority::VoteMutation;
+use crate::majority::VoteRules;
 use crate::mutation::{mutations, rules};
 
 mutations! {
@@ -80,7 +83,7 @@ mutations! {
         MinorityPurges in SPLITS,
         /// The voters grow before every participant has confirmed them.
         UnbriefedVoters in SPLITS,
-        /// A node gives an absent voter up without a nomination.
+        /// A node drops an absent voter without the other members' votes.
         VoterDroppedAlone in SPLITS,
         /// The voters change before the new ones know the configs that the former majority has adopted.
         VoterDroppedUntold in SPLITS,
@@ -120,7 +123,7 @@ mutations! {
         LateConfigFollowed in SPLITS,
         /// A node forgets the voters that it has promised as soon as its members change.
         PromiseForgotten in SPLITS,
-        /// An absent node keeps its vote for its whole grace period, and no node adopts the voters of a later term.
+        /// An absent node keeps its vote for its whole grace period, even if a node joins or drains.
         VotersStandStill in SPLITS,
         /// A primary that regains the majority does not hear of the other side's configs before it strides: they do not
         /// precede the ballots, and it does not ask its witnesses again.
@@ -142,3 +145,16 @@ mutations! {
 }
 
 rules!(#[derive(Hash)] pub struct Rules for Mutation);
+
+impl Rules {
+    /// Returns the rules for the vote among the cache's nodes.
+    pub(crate) fn of_vote(self) -> VoteRules {
+        #[cfg(feature = "testing")]
+        if self.breaks(Mutation::VoterDroppedAlone) {
+            return VoteRules::broken(VoteMutation::DropAlone);
+        } else if self.breaks(Mutation::VotersStandStill) {
+            return VoteRules::broken(VoteMutation::StandStill);
+        }
+        VoteRules::all()
+    }
+}

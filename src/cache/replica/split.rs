@@ -22,8 +22,7 @@
 //!   *established*, and outranks a partition that a node creates later when it starts alone.
 //! * **A primary whose cluster meets a younger one is contested**, and its stride begins above that cluster's epochs.
 //! * **A primary *holds* its operations** when a peer connects that may have writes of another side, until that peer
-//!   has reported its position and has been merged. That hold has a deadline, so that it fails no operation. A primary
-//!   whose replica is [to be replaced](super::merge) holds them until it steps down, without a deadline.
+//!   has reported its position and has been merged. That hold has a deadline, so that it fails no operation.
 //!
 //! With `require_majority` no side continues on its own authority. Every config needs all members as witnesses, and
 //! they must be a majority. Every takeover skips a short stride. Takeovers are then ordered like the terms of Raft:
@@ -31,7 +30,6 @@
 
 use std::time::Duration;
 
-use super::merge::replacing_peer;
 use super::message::{Config, ReplicaMessage, next_counter};
 use super::participants::Arrival;
 use super::primary::Leading;
@@ -45,8 +43,7 @@ use crate::types::Peer;
 
 /// Returns the stride that this side takes once a majority of its voters has adopted the config.
 fn stride_of(members: &Participants) -> Stride {
-    let is_long = members.all_take_long_strides && !members.side.is_provisional;
-    if is_long { Stride::Long } else { Stride::Short }
+    if members.side.is_provisional { Stride::Short } else { Stride::Long }
 }
 
 fn beginning_of(was_written_alone: bool, members: &Participants) -> Beginning {
@@ -60,7 +57,7 @@ fn beginning_of(was_written_alone: bool, members: &Participants) -> Beginning {
 /// Returns the rank that a takeover of `config` must exceed, if no owner is on this side.
 pub(super) fn ownerless_rank(config: &Config, ctx: Context<'_>) -> Option<EpochRank> {
     let has_owner = config.owners.iter().any(|owner| ctx.members.live.contains(owner));
-    let leads = !has_owner && ctx.members.all_support_splits && !ctx.rules.breaks(Mutation::EmptyStartBehind);
+    let leads = !has_owner && !ctx.rules.breaks(Mutation::EmptyStartBehind);
     leads.then(|| EpochRank::of(&config.epoch).after_ownerless_takeover())
 }
 
@@ -111,7 +108,7 @@ pub(super) struct Contest {
     absence_count: Option<u64>,
     /// The counter of the last epoch in which this node has seen no majority.
     minority_counter: Option<u64>,
-    /// True while the primary accepts no operation, because a merge may be due or its replica is to be replaced.
+    /// True while the primary accepts no operation, because a merge may be due.
     pub(super) holds: bool,
 }
 
@@ -123,11 +120,6 @@ enum ContestReason {
     /// The partition is not established, and other nodes are present.
     NewPartition,
     YoungerCluster,
-}
-
-/// Returns `true` if another side may continue a partition, and strides can decide between the sides.
-fn may_have_rivals(ctx: Context<'_>) -> bool {
-    ctx.members.all_support_splits && !ctx.config.require_majority
 }
 
 /// Fails with `NoQuorum` if the cache requires a majority and this node knows that it is outside it.
@@ -162,7 +154,6 @@ pub(super) fn has_outlasted(ctx: Context<'_>) -> bool {
     let trusts_policy = ctx.rules.breaks(Mutation::LossPolicyOutlasts);
     members.side.shortfall_in_cache.is_none()
         && !members.side.is_provisional
-        && members.all_support_splits
         && !members.departed.missing.is_empty()
         && (ctx.config.require_majority
             || !members.departed.has_absent
@@ -244,9 +235,9 @@ impl Leading {
         EpochRank::is_established(&self.config.epoch) || ctx.rules.breaks(Mutation::MinorityOutranks)
     }
 
-    /// Records that another node may be continuing the partition.
+    /// Records that another node may be continuing the partition. With `require_majority`, none can.
     pub(super) fn contest(&mut self, ctx: Context<'_>) {
-        self.contest.open |= may_have_rivals(ctx);
+        self.contest.open |= !ctx.config.require_majority;
     }
 
     /// Returns the first reason why this primary is contested. `has_new_rival` is true if a node has just gone missing.
@@ -255,11 +246,11 @@ impl Leading {
         let is_split = has_new_rival || members.side.shortfall_in_cache.is_some();
         let has_peers = members.live.len() > 1 || !members.up.is_empty();
         let must_overtake = members.side.overtaking.is_due(EpochRank::of(&self.config.epoch));
-        if self.contest.open || (is_split && may_have_rivals(ctx)) {
+        if self.contest.open || (is_split && !ctx.config.require_majority) {
             Some(ContestReason::Rival)
         } else if has_peers && !self.is_established(ctx) {
             Some(ContestReason::NewPartition)
-        } else if must_overtake && members.all_support_splits {
+        } else if must_overtake {
             Some(ContestReason::YoungerCluster)
         } else {
             None
@@ -291,7 +282,7 @@ impl Replica {
             Some(ContestReason::YoungerCluster) => true,
             Some(ContestReason::NewPartition) | None => false,
         };
-        leading.contest.open = reason.is_some() && members.all_support_splits;
+        leading.contest.open = reason.is_some();
     }
 
     /// Ends the contest with a much later epoch, once enough members have adopted the current one. Returns `true` if
@@ -344,13 +335,10 @@ impl Replica {
         began
     }
 
-    /// Starts or ends the hold: the primary accepts no operations while a returning peer may have writes to merge,
-    /// or while another replica is about to replace its own.
+    /// Starts or ends the hold: the primary accepts no operations while a returning peer may have writes to merge.
     pub(super) fn update_hold(&mut self, ctx: Context<'_>) {
         let Role::Leading(leading) = &mut self.role else { return };
-        let awaits_merge =
-            leading.awaits_merge(&self.wanted, ctx) && !ctx.rules.breaks(Mutation::ServesBeforeMerge);
-        let holds = awaits_merge || replacing_peer(leading, &self.store, ctx).is_some();
+        let holds = leading.awaits_merge(&self.wanted, ctx) && !ctx.rules.breaks(Mutation::ServesBeforeMerge);
         if holds != leading.contest.holds {
             leading.contest.holds = holds;
             self.outputs.mark_changed();
@@ -440,7 +428,7 @@ impl Replica {
         self.store.retention_mut().remember_purges(absence_count);
         let was_minority =
             ctx.members.side.shortfall_in_cache.is_some() || self.store.retention().spares_deletes();
-        let spares = expects_merge && was_minority && ctx.members.all_support_splits && !has_outlasted(ctx);
+        let spares = expects_merge && was_minority && !has_outlasted(ctx);
         self.store.spare_deletes(spares && !ctx.rules.breaks(Mutation::MinorityPurges));
     }
 }

@@ -490,8 +490,7 @@ impl Replica {
             leading.accept_loss = true;
             return;
         }
-        let replace = self.candidacy.may_replace();
-        self.candidacy.nominate(Nomination::new(true, replace, ctx), ctx.now);
+        self.candidacy.nominate(Nomination::new(true, ctx), ctx.now);
     }
 
     // ---- the decision
@@ -562,11 +561,10 @@ impl Replica {
                 return self.outputs.report_stall(self.id, stall);
             }
         };
-        let replace = self.candidacy.may_replace() && self.whole;
         match best.cloned() {
             None => self.create_partition(ctx),
             // The nominee applies the loss policy by itself, to its own view.
-            Some(best) if best != *ctx.me && !replace => self.nominate(&best, false, ctx),
+            Some(best) if best != *ctx.me => self.nominate(&best, ctx),
             Some(_) => self.lead_survivors(config, if missing.is_some() { Vec::new() } else { sets }, ctx),
         }
         if let Some(missing) = missing
@@ -607,11 +605,11 @@ impl Replica {
     }
 
     /// Asks `peer` to take over, and suspends this node's own candidacy for [`NOMINEE_TIMEOUT`].
-    pub(super) fn nominate(&mut self, peer: &Peer, replace: bool, ctx: Context<'_>) {
+    fn nominate(&mut self, peer: &Peer, ctx: Context<'_>) {
         let seen = self.promised.clone().unwrap_or_else(|| Epoch::new(self.highest_counter, ctx.me.clone()));
         let accept_loss = self.candidacy.is_loss_accepted(ctx.now);
         let (config, effective) = self.known_config();
-        let message = ReplicaMessage::Nominate { seen, config, effective, accept_loss, replace };
+        let message = ReplicaMessage::Nominate { seen, config, effective, accept_loss, replace: false };
         self.send(peer, Lane::Control, message);
         self.inquiry = None;
         self.candidacy.drop_nomination();

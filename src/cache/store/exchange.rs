@@ -6,8 +6,6 @@
 //!   and then overridden.
 //! * The surviving replica's own writes since the divergence win whatever their versions, and so do the deletes whose
 //!   tombstones it has purged ([`Store::plan_adoption`]).
-//! * While a node of release 0.1.1 or earlier takes part, versions alone decide, and one replica is discarded if the
-//!   other has purged tombstones that it has not seen ([`Store::merge_plan`]).
 //!
 //! `common` is the last write that both replicas share.
 
@@ -76,27 +74,6 @@ pub struct Chunk {
     pub entries: Vec<Entry>,
     /// The cursor for the next chunk, or `None` if this chunk is the last.
     pub next: Option<Cursor>,
-}
-
-/// The way in which two diverged replicas are reconciled.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MergePlan {
-    /// Merges entry by entry; the higher version wins. Writes after `common` can conflict.
-    Merge {
-        /// The last write that both replicas share, if any.
-        common: Option<Version>,
-    },
-    /// Discards the other replica, because it diverged before deletes whose tombstones this one has purged.
-    KeepOurs {
-        /// The last write that both replicas share, if any.
-        common: Option<Version>,
-    },
-    /// Replaces this replica with the other's snapshot, because it diverged before deletes whose tombstones
-    /// the other has purged.
-    KeepTheirs {
-        /// The last write that both replicas share, if any.
-        common: Option<Version>,
-    },
 }
 
 /// A write that was accepted on one side of a network split and overridden when the sides merged.
@@ -233,44 +210,23 @@ impl Store {
 
     // Merges.
 
-    /// Decides how to reconcile this replica with the one that `theirs` describes.
-    pub fn merge_plan(&self, theirs: &SnapshotHeader) -> MergePlan {
-        let our_last = self.applied();
-        let their_last = theirs.applied.as_ref();
-        let common = self.lineage().common(our_last, &theirs.lineage, their_last);
-        let they_missed = self.purged_through() > common.as_ref();
-        let we_missed = theirs.purged_through.as_ref() > common.as_ref();
-        match (they_missed, we_missed) {
-            (false, false) => MergePlan::Merge { common },
-            (true, false) => MergePlan::KeepOurs { common },
-            (false, true) => MergePlan::KeepTheirs { common },
-            // Each side has missed purged deletes. Keep the side with the higher version, whose writes would
-            // win a merge.
-            (true, true) if our_last >= their_last => MergePlan::KeepOurs { common },
-            (true, true) => MergePlan::KeepTheirs { common },
-        }
+    /// Returns the last write that this replica shares with the one that `theirs` describes.
+    pub(crate) fn common_write(&self, theirs: &SnapshotHeader) -> Option<Version> {
+        self.lineage().common(self.applied(), &theirs.lineage, theirs.applied.as_ref())
     }
 
-    /// Plans the merge of one chunk of the other replica's snapshot, without changing the store.
+    /// Plans the merge of one chunk of the other replica's snapshot by versions alone, without changing the store.
     ///
     /// Returns the write that the primary must append to its log, and the writes of either side that lose.
-    /// With [`MergePlan::KeepOurs`], nothing is adopted, and the other side's writes since the divergence are
-    /// reported as lost. With [`MergePlan::KeepTheirs`], nothing is adopted or reported: the other side has
-    /// to run the merge.
     ///
     /// # Errors
     /// Returns [`CacheError::RecordTooShort`] if a record has no key field.
-    pub fn plan_merge(&self, plan: &MergePlan, entries: &[Entry]) -> Result<(Write, Vec<Loser>), CacheError> {
-        match plan {
-            MergePlan::Merge { common } => self.plan_with_veto(common.as_ref(), entries, |_, _| None),
-            MergePlan::KeepOurs { common } => {
-                self.plan_with_veto(common.as_ref(), entries, |_, _| self.applied().cloned())
-            }
-            MergePlan::KeepTheirs { .. } => {
-                self.check_entries(entries)?;
-                Ok((Write::Merge(Vec::new()), Vec::new()))
-            }
-        }
+    pub(crate) fn plan_merge(
+        &self,
+        common: Option<&Version>,
+        entries: &[Entry],
+    ) -> Result<(Write, Vec<Loser>), CacheError> {
+        self.plan_with_veto(common, entries, |_, _| None)
     }
 
     /// Like [`Store::plan_merge`], but a write of this replica's history wins against a concurrent one of `theirs`,

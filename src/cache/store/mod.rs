@@ -13,7 +13,7 @@
 //! Every write has a [`Version`], and conflicts are resolved by last-writer-wins on versions. Deletes are
 //! kept as tombstones, so a late entry never overrides a newer one. Absorbing [`Entry`] values is therefore
 //! commutative and idempotent, as in a state-based CRDT. This lets a snapshot be taken in chunks while writes
-//! continue ([`Store::chunk`]), and lets the two sides of a network split be merged ([`Store::plan_merge`]).
+//! continue ([`Store::chunk`]), and lets the two sides of a network split be merged (`Store::plan_adoption`).
 //!
 //! # The replication log
 //! The log from the primary is nevertheless applied strictly in order. [`Store::apply`] accepts only the next
@@ -89,7 +89,7 @@ mod tests;
 use eviction::Policy;
 pub(crate) use eviction::{Evictable, KeyUse};
 pub(crate) use exchange::Purges;
-pub use exchange::{Chunk, Cursor, Loser, MergePlan, SnapshotHeader};
+pub use exchange::{Chunk, Cursor, Loser, SnapshotHeader};
 use expiry::Deadlines;
 use heap::HeapCosts;
 use index::{SLOT_BYTES, SlotId, Slots};

@@ -146,14 +146,14 @@ fn entries_of(write: &Write, version: &Version) -> Vec<Entry> {
 
 /// Merges all of `theirs` into `ours` chunk by chunk, and returns the losing writes.
 fn merge(ours: &mut Store, theirs: &Store, chunk_bytes: usize) -> Vec<Loser> {
-    let plan = ours.merge_plan(&theirs.snapshot_header());
+    let common = ours.common_write(&theirs.snapshot_header());
     let counter = ours.epoch().unwrap().counter.max(theirs.epoch().unwrap().counter) + 1;
     let base = ours.applied().cloned();
     ours.open_epoch(&epoch(counter, "m"), base.as_ref()).unwrap();
     let (mut losers, mut cursor) = (Vec::new(), None);
     loop {
         let chunk = theirs.chunk(cursor.as_ref(), chunk_bytes);
-        let (write, lost) = ours.plan_merge(&plan, &chunk.entries).unwrap();
+        let (write, lost) = ours.plan_merge(common.as_ref(), &chunk.entries).unwrap();
         losers.extend(lost);
         let before = entries(ours);
         next(ours, &write);
@@ -476,28 +476,6 @@ fn tombstones_do_not_accumulate() {
 }
 
 #[test]
-fn a_replica_that_was_away_too_long_is_not_merged() {
-    let delete = Write::DeleteKeys(vec!["k".into()]);
-    let [mut a, b] =
-        split(Table::Set, &[Write::Put(record!["k", 1])], &[delete], &[Write::Put(record!["j", 1])]);
-    let common = Some(at(1, "a", 1));
-    assert_eq!(a.merge_plan(&b.snapshot_header()), MergePlan::Merge { common: common.clone() });
-    a.purge(T0, T0, &at(2, "a", 2), 9);
-    let plan = a.merge_plan(&b.snapshot_header());
-    assert_eq!(plan, MergePlan::KeepOurs { common: common.clone() });
-    assert_eq!(b.merge_plan(&a.snapshot_header()), MergePlan::KeepTheirs { common });
-    let (write, losers) = a.plan_merge(&plan, &entries(&b)).unwrap();
-    assert_eq!(write, Write::Merge(vec![]), "k is not resurrected");
-    let lost = Loser {
-        key: Some("j".into()),
-        record: Some(record!["j", 1]),
-        version: at(2, "b", 2),
-        by: at(2, "a", 2),
-    };
-    assert_eq!(losers, [lost], "the discarded side's write is reported");
-}
-
-#[test]
 fn a_merge_reports_the_loser_and_only_in_a_conflict() {
     let base = [Write::Put(record!["k", 0]), Write::Put(record!["j", 0])];
     let left = [Write::Put(record!["k", 1])];
@@ -649,8 +627,8 @@ fn cache_13_merge_drops_primary_only() {
     let delete = [Write::Nothing, Write::DeleteKeys(vec!["k".into()])];
     let [mut primary, other] = split(Table::Set, &base, &[Write::Put(record!["k", 1])], &delete);
     let mut replica = primary.clone();
-    let plan = primary.merge_plan(&other.snapshot_header());
-    let (write, losers) = primary.plan_merge(&plan, &entries(&other)).unwrap();
+    let common = primary.common_write(&other.snapshot_header());
+    let (write, losers) = primary.plan_merge(common.as_ref(), &entries(&other)).unwrap();
     assert_eq!(losers.len(), 1);
     for copy in [&mut primary, &mut replica] {
         copy.open_epoch(&epoch(3, "a"), Some(&at(2, "a", 2))).unwrap();

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::model::{GRACE, Model};
-use crate::majority::Voting;
 use crate::tests::size::{is_full, scaled};
 
 /// The names of the nodes that join. They sort before, between and after those of the first nodes.
@@ -38,8 +37,8 @@ fn number(name: &str) -> Option<u64> {
 }
 
 impl Run {
-    fn new(size: usize, voting: Voting, may_continue: bool, seed: u64) -> Self {
-        let model = Model::new(&"bdfhj"[..size], voting, may_continue, seed);
+    fn new(size: usize, may_continue: bool, seed: u64) -> Self {
+        let model = Model::new(&"bdfhj"[..size], may_continue, seed);
         Self { model, size, faults: Vec::new(), new_names: NEW_NAMES.chars() }
     }
 
@@ -140,7 +139,7 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 fn random_run(seed: u64, may_continue: bool) -> Run {
-    Run::new(2 + seed as usize % 4, Voting::Ballots, may_continue, seed)
+    Run::new(2 + seed as usize % 4, may_continue, seed)
 }
 
 /// Returns the faults of a random run, if they lead to two majorities.
@@ -159,7 +158,7 @@ fn find_two_majorities(seed: u64) -> Option<Vec<(Fault, usize)>> {
 #[test]
 fn no_short_sequence_of_faults_leads_to_two_majorities() {
     let depth = if is_full() { 3 } else { 2 };
-    let runs = Run::new(3, Voting::Ballots, false, seeds().start).explore(depth);
+    let runs = Run::new(3, false, seeds().start).explore(depth);
     println!("{runs} sequences of up to {depth} faults");
 }
 
@@ -173,9 +172,13 @@ fn no_random_sequence_of_faults_leads_to_two_majorities() {
 
 // Catches: a model that is too weak to show why a drop needs the members' votes.
 #[test]
+#[cfg(feature = "testing")]
 fn a_second_split_during_a_drop_leads_to_two_majorities_only_without_votes() {
-    let has_two_majorities = |voting: Voting, steps: usize| {
-        let mut run = Run::new(3, voting, false, steps as u64);
+    use crate::majority::{VoteMutation, VoteRules};
+
+    let has_two_majorities = |rules: VoteRules, steps: usize| {
+        let mut run = Run::new(3, false, steps as u64);
+        run.model.set_rules(rules);
         run.model.split("f");
         run.model.settle();
         run.model.wait(GRACE);
@@ -183,9 +186,8 @@ fn a_second_split_during_a_drop_leads_to_two_majorities_only_without_votes() {
         run.model.split("b");
         run.has_two_majorities()
     };
-    assert!((0..40).any(|steps| has_two_majorities(Voting::Silent, steps)));
-    assert!(!(0..40).any(|steps| has_two_majorities(Voting::Nominations, steps)));
-    assert!(!(0..40).any(|steps| has_two_majorities(Voting::Ballots, steps)));
+    assert!((0..40).any(|steps| has_two_majorities(VoteRules::broken(VoteMutation::DropAlone), steps)));
+    assert!(!(0..40).any(|steps| has_two_majorities(VoteRules::all(), steps)));
 }
 
 // Catches: a stale node that makes the majority wait for nodes which it has replaced long ago.
@@ -213,7 +215,7 @@ fn without_crashes_the_healed_cluster_is_the_majority() {
 #[cfg_attr(not(feature = "testing"), ignore = "slow; the feature `testing` runs it")]
 fn crashes_and_rollouts_under_new_names_never_end_the_majority() {
     for seed in seeds() {
-        let mut run = Run::new(3 + seed as usize % 3, Voting::Ballots, false, seed);
+        let mut run = Run::new(3 + seed as usize % 3, false, seed);
         while !run.new_names.as_str().is_empty() {
             let mut running = run.model.running();
             let first = running.swap_remove(run.model.below(running.len()));
@@ -240,7 +242,7 @@ fn crashes_and_rollouts_under_new_names_never_end_the_majority() {
 #[test]
 fn a_younger_cluster_never_ends_the_majority_of_an_older_one() {
     for seed in seeds() {
-        let mut run = Run::new(3, Voting::Ballots, false, seed);
+        let mut run = Run::new(3, false, seed);
         let mut younger = vec!['a', 'c', 'x'];
         run.model.found("acx", true);
         run.model.settle();

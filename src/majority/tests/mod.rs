@@ -4,7 +4,7 @@ mod model;
 
 use std::time::Duration;
 
-use self::model::{GRACE, Model};
+use self::model::Model;
 use super::*;
 use crate::types::Incarnation;
 
@@ -14,7 +14,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// it, `!a` starts it on the side that is cut off, `*ab` starts a second cluster there, `|ab` cuts nodes off, `/ab`
 /// cuts a link, `|` heals, and a number waits for seconds.
 fn after(names: &str, script: &str) -> Model {
-    play(Model::new(names, Voting::Ballots, true, 1), script)
+    play(Model::new(names, true, 1), script)
 }
 
 fn play(mut model: Model, script: &str) -> Model {
@@ -76,7 +76,7 @@ fn a_node_that_regains_the_majority_trusts_a_restart_only_once_the_view_is_agree
     let mut seen = stable.seen.clone();
     for peer in [restarted, absent[1].clone()] {
         seen.view.insert(peer.clone());
-        seen.members.insert(peer, Voting::Ballots);
+        seen.members.insert(peer);
     }
     for is_agreed in [false, true] {
         stable.handle_observation(Observation { is_agreed, ..seen.clone() }, stable.now);
@@ -139,7 +139,7 @@ fn the_majority_of_an_older_cluster_needs_none_of_a_younger_one() {
     for (seed, younger) in (1..=20).zip(younger_minorities.iter().cycle()) {
         for older in ["", "-a", "-a 25 +a"] {
             let script = format!("{older} {younger} |");
-            let model = play(Model::new("abc", Voting::Ballots, false, seed), &script);
+            let model = play(Model::new("abc", false, seed), &script);
             assert_eq!(model.majority().len(), model.running().len(), "seed {seed}: {script}");
             assert!(!model.stable('y').awaits_own_vote(), "seed {seed}: {script}");
         }
@@ -152,11 +152,11 @@ fn an_older_cluster_that_needs_a_younger_ones_majority_recovers() {
     // The older cluster drops a voter once, and the younger one twice.
     let meeting = "-a 25 +a *tuvwxy -t 25 -u 25 -v -w |";
     for seed in 1..=5 {
-        let waiting = play(Model::new("abc", Voting::Ballots, false, seed), meeting);
+        let waiting = play(Model::new("abc", false, seed), meeting);
         assert_eq!(waiting.majority(), "", "seed {seed}");
         assert_eq!(play(waiting, "+v +w").majority(), "abcvwxy", "seed {seed}");
 
-        let continuing = play(Model::new("abc", Voting::Ballots, true, seed), meeting);
+        let continuing = play(Model::new("abc", true, seed), meeting);
         assert_eq!(play(continuing, "60").majority(), "abcxy", "seed {seed}");
     }
 }
@@ -187,7 +187,7 @@ fn a_node_that_has_left_needs_no_replacement() {
 
 #[test]
 fn a_minority_that_may_not_continue_waits_for_the_absent_names_or_the_operator() {
-    let mut model = play(Model::new("abc", Voting::Ballots, false, 1), "-b -c +x +y 7200");
+    let mut model = play(Model::new("abc", false, 1), "-b -c +x +y 7200");
     assert_eq!(model.majority(), "");
     assert_eq!(play(model.clone(), "+b +c").majority(), "abcxy");
     model.accept_loss('x');
@@ -213,36 +213,16 @@ fn a_restart_is_remembered_after_the_node_has_left_again() {
     assert_eq!(ended, [2]);
 }
 
+// Catches: a nomination that is read as the end of the wait for a node, here one that has already lost its vote.
 #[test]
-fn beside_release_0_1_2_a_voter_is_dropped_by_nominations_after_its_grace_period() {
-    let older = |script| play(Model::new("abc", Voting::Nominations, false, 1), script).majority();
-    assert_eq!(older("-a +x -b"), "");
-    assert_eq!(older("-a +x 25 -b"), "cx");
-    assert_eq!(older("|a !x !y 60"), "bc");
-    assert_eq!(older("|c 25 |bc"), "a", "c is told that it has been given up");
-}
-
-// Catches: a node that joins a stuck cluster of release 0.1.2, and takes it for healthy or stays stuck with it.
-#[test]
-fn a_cluster_that_is_stuck_when_it_is_upgraded_recovers() {
-    let [dead, old, other, new] =
-        ["a", "b", "c", "x"].map(|name| Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN));
-    let members =
-        [(old.clone(), Voting::Nominations), (other, Voting::Nominations), (new.clone(), Voting::Ballots)];
-    let seen = Observation {
-        view: members.iter().map(|(peer, _)| peer.clone()).collect(),
-        members: members.into(),
-        is_agreed: true,
-        ..Observation::default()
-    };
-    let mut stable = StableView::new(new, GRACE, true);
-    stable.handle_observation(seen.clone(), Duration::ZERO);
-    let stuck =
-        Departures { stable: vec![dead.node.clone()], absent: vec![dead.clone()], ..Departures::default() };
-    stable.handle_message(&old, stuck, None, Duration::ZERO);
-    assert_eq!(stable.minority(), Some(Shortfall { present: 0, needed: 1 }));
-    stable.handle_observation(seen, 60 * SECOND);
-    assert_eq!(stable.poll_audience(), Some(Audience::All));
-    assert!(stable.has_majority());
-    assert_eq!(stable.departures(&old, |peer| *peer == dead).given_up, [dead]);
+fn a_node_that_release_0_1_5_nominates_is_still_awaited() {
+    let model = after("abc", "-a +x");
+    let sender = model.stable('b');
+    let mut stable = model.stable('c').clone();
+    let mut departures = sender.departures(&stable.me, |_| false);
+    departures.stable = sender.seen.members.iter().map(|peer| peer.node.clone()).collect();
+    departures.given_up = departures.absent.clone();
+    stable.handle_ballot(&sender.me, departures, sender.ballot(sender.now), sender.now);
+    assert_eq!(stable.absent().count(), 1);
+    assert_eq!(stable.with_fate(Fate::GivenUp).count(), 0);
 }

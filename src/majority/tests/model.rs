@@ -9,14 +9,14 @@ use std::time::Duration;
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
-use crate::majority::{Ballot, Departures, Fate, Observation, StableView, Term, Voting};
+use crate::majority::{Ballot, Departures, Fate, Observation, StableView, Term};
 use crate::types::{Incarnation, NodeId, Peer, VecSet};
 
 pub(super) const GRACE: Duration = Duration::from_secs(25);
 
 #[derive(Clone, Debug)]
 enum Message {
-    Departures(Departures, Option<Ballot>),
+    Ballot(Departures, Ballot),
     /// The sender's members, and those that drain. The members agree once each has these from all others.
     Confirm(VecSet<Peer>, VecSet<Peer>),
     Drain,
@@ -58,7 +58,6 @@ pub(super) struct Model {
     sides: BTreeMap<NodeId, bool>,
     /// The broken links within a side, in both directions.
     cuts: BTreeSet<(usize, usize)>,
-    voting: Voting,
     may_continue: bool,
     now: Duration,
     random: SplitMix64,
@@ -66,13 +65,12 @@ pub(super) struct Model {
 
 impl Model {
     /// Starts a cluster with one node for each letter of `names`.
-    pub(super) fn new(names: &str, voting: Voting, may_continue: bool, seed: u64) -> Self {
+    pub(super) fn new(names: &str, may_continue: bool, seed: u64) -> Self {
         let mut model = Self {
             nodes: Vec::new(),
             queues: BTreeMap::new(),
             sides: BTreeMap::new(),
             cuts: BTreeSet::new(),
-            voting,
             may_continue,
             now: Duration::ZERO,
             random: SplitMix64::seed_from_u64(seed),
@@ -90,6 +88,14 @@ impl Model {
         }
         for node in &mut self.nodes[first..] {
             node.has_met = true;
+        }
+    }
+
+    /// Gives the nodes that have started so far these rules.
+    #[cfg(feature = "testing")]
+    pub(super) fn set_rules(&mut self, rules: crate::majority::VoteRules) {
+        for node in &mut self.nodes {
+            node.stable.set_rules(rules);
         }
     }
 
@@ -304,12 +310,10 @@ impl Model {
     fn deliver(&mut self, from: usize, to: usize) {
         let message = self.queues.get_mut(&(from, to)).unwrap().pop_front().unwrap();
         let sender = self.nodes[from].peer.clone();
-        let sender_has_met = self.nodes[from].has_met;
         let node = &mut self.nodes[to];
         match message {
-            Message::Departures(departures, ballot) => {
-                node.has_met |= sender_has_met && ballot.is_none();
-                node.stable.handle_message(&sender, departures, ballot, self.now);
+            Message::Ballot(departures, ballot) => {
+                node.stable.handle_ballot(&sender, departures, ballot, self.now);
             }
             Message::Confirm(members, draining) => _ = node.confirmed.insert(from, (members, draining)),
             Message::Drain => _ = node.draining.insert(sender),
@@ -332,7 +336,7 @@ impl Model {
         let is_confirmed = others.all(|place| node.confirmed.get(place) == Some(&own));
         let seen = Observation {
             view,
-            members: members.into_iter().map(|peer| (peer, self.voting)).collect(),
+            members,
             draining,
             is_agreed: node.has_met && is_confirmed,
             joined_in_dispute: false,
@@ -354,8 +358,8 @@ impl Model {
     fn tell(&mut self, from: usize, to: usize) {
         let stable = &self.nodes[from].stable;
         let departures = stable.departures(&self.nodes[to].peer, |_| false);
-        let ballot = (self.voting == Voting::Ballots).then(|| stable.ballot(self.now));
-        self.send(from, to, Message::Departures(departures, ballot));
+        let ballot = stable.ballot(self.now);
+        self.send(from, to, Message::Ballot(departures, ballot));
     }
 
     fn send_to_all(&mut self, from: usize, message: &Message) {

@@ -21,7 +21,7 @@ use super::lease::Terms;
 use super::placement::Declined;
 use super::rules::{Mutation, Rules};
 use super::wire::{Contents, Link, Renewal, Status, StatusPayload, Tenancy};
-use crate::majority::{Departures, Fate, Observation, StableView, Voters, Voting};
+use crate::majority::{Departures, Fate, Observation, StableView, Voters};
 use crate::requests::wire::encode;
 use crate::ring::key_hash;
 use crate::types::sort::{sort, sort_by_key};
@@ -71,8 +71,7 @@ struct Member {
     further_links: Vec<Link>,
     encoder: Encoder,
     decoder: Decoder,
-    voting: Voting,
-    /// `None` until its first status, and for release 0.1.2.
+    /// `None` until its first status.
     tenancy: Option<Tenancy>,
     /// When the lease from this member ends.
     lease_end: Duration,
@@ -89,7 +88,6 @@ impl Member {
             further_links: Vec::new(),
             encoder: Encoder::default(),
             decoder: Decoder::default(),
-            voting: Voting::Unknown,
             tenancy: None,
             lease_end,
             has_answered_via_bridge: false,
@@ -219,7 +217,7 @@ impl Roster {
         }
     }
 
-    /// Returns the part of the status that release 0.1.2 does not read: this node's vote and its tenancy.
+    /// Returns the payload of the status: this node's vote and its tenancy.
     pub(super) fn status_payload(&self, now: Duration) -> StatusPayload {
         StatusPayload { ballot: self.stable.ballot(now), tenancy: self.tenancy.clone() }
     }
@@ -275,11 +273,6 @@ impl Roster {
     pub(super) fn longest_drain(&self) -> Duration {
         let tenancies = self.members.values().filter_map(|member| member.tenancy.as_ref());
         tenancies.filter_map(|tenancy| tenancy.standing.drain_timeout).max().unwrap_or_default()
-    }
-
-    /// Returns `true` if the member has sent a status without a payload, as release 0.1.2 does.
-    pub(super) fn runs_0_1_2(&self, peer: &Peer) -> bool {
-        self.members.get(peer).is_some_and(|member| member.status.is_some() && member.tenancy.is_none())
     }
 
     /// Returns the former members to name in a status for `to`, with at most the latest `MAX_ENDED` of those that have
@@ -339,12 +332,8 @@ impl Roster {
         self.is_majority_with(has_renewed)
     }
 
-    /// Returns the time until which the leases from a majority run. Returns `None` if a member runs release 0.1.2,
-    /// which is not known to wait for that time before it takes over.
+    /// Returns the time until which the leases from a majority run.
     pub(super) fn lease_end(&self) -> Option<Duration> {
-        if self.members.values().any(|member| member.voting == Voting::Nominations) {
-            return None;
-        }
         let has_majority_until = |end: &Duration| self.is_majority_with(|member| member.lease_end >= *end);
         let mut ends: Vec<Duration> = self.members.values().map(|member| member.lease_end).collect();
         sort(&mut ends);
@@ -487,7 +476,7 @@ impl Roster {
                 let encoded = member.decoder.decode(len, base, block);
                 match encoded.map(postcard::from_bytes::<(Status, StatusPayload)>) {
                     Some(Ok((status, payload))) if status.from == *from => {
-                        self.handle_status(status, Some(payload), asked, now)
+                        self.handle_status(status, payload, asked, now)
                     }
                     Some(_) | None => Reception::UnknownStatus,
                 }
@@ -495,11 +484,11 @@ impl Roster {
         }
     }
 
-    /// Handles a status, which may answer one that was sent at `asked`. Release 0.1.2 sends no `payload`.
+    /// Handles a status, which may answer one that was sent at `asked`.
     pub(super) fn handle_status(
         &mut self,
         mut status: Status,
-        payload: Option<StatusPayload>,
+        payload: StatusPayload,
         asked: Option<Duration>,
         now: Duration,
     ) -> Reception {
@@ -510,18 +499,16 @@ impl Roster {
         if member.has_status(status.version) {
             return Reception::Known;
         }
-        let (ballot, tenancy) = payload.map(|payload| (payload.ballot, payload.tenancy)).unzip();
         member.status = Some(status);
         member.find_further_links(&self.near);
-        member.tenancy = tenancy;
-        member.voting = if ballot.is_some() { Voting::Ballots } else { Voting::Nominations };
+        member.tenancy = Some(payload.tenancy);
 
         self.handle_reported_ends(&departures.ended, now);
         self.update_members(now);
         // Without agreement for now: the vote must not count the sender as agreeing before it has the sender's ballot.
         self.observe(false, now);
         self.forget_unknown_losses(&mut departures);
-        self.stable.handle_message(&from, departures, ballot, now);
+        self.stable.handle_ballot(&from, departures, payload.ballot, now);
         self.refresh(now);
         Reception::News
     }
@@ -538,12 +525,11 @@ impl Roster {
         }
     }
 
-    /// Removes from `departures` the given-up nodes that neither this node nor the sender still misses. This node would
-    /// otherwise count them as missing, and delay its claims for nodes that it has never met.
+    /// Removes from `departures` the given-up nodes that this node does not miss. It would otherwise count them as
+    /// missing, and delay its claims for nodes that it has never met.
     fn forget_unknown_losses(&self, departures: &mut Departures) {
         let missing = self.missing();
-        let Departures { given_up, absent, .. } = departures;
-        given_up.retain(|peer| *peer == self.me || missing.contains(peer) || absent.contains(peer));
+        departures.given_up.retain(|peer| missing.contains(peer));
     }
 
     /// Records this node's tenancy. A change gives the status a new version, so that the members learn of it.
@@ -609,10 +595,10 @@ impl Roster {
     /// Passes the current members to the majority vote.
     fn observe(&mut self, is_agreed: bool, now: Duration) {
         let mut seen = Observation { is_agreed, ..Observation::default() };
-        let others = self.members.iter().map(|(peer, member)| (peer, member.voting, member.draining));
-        for (peer, voting, draining) in others.chain([(&self.me, Voting::Ballots, self.own.draining)]) {
+        let others = self.members.iter().map(|(peer, member)| (peer, member.draining));
+        for (peer, draining) in others.chain([(&self.me, self.own.draining)]) {
             seen.view.insert(peer.clone());
-            seen.members.insert(peer.clone(), voting);
+            seen.members.insert(peer.clone());
             if draining {
                 seen.draining.insert(peer.clone());
             }
@@ -741,6 +727,7 @@ mod tests {
         let config = ServiceConfig::new("s");
         let mut roster = Roster::new(peer("a"), &config);
         let lease = Terms::of(&config).lease();
+        let payload = || Roster::new(peer("b"), &config).status_payload(Duration::ZERO);
         let status = |from, to| Status {
             from: peer(from),
             version: 1,
@@ -754,12 +741,12 @@ mod tests {
             OwnState { draining: false, complete: true },
             Duration::ZERO,
         );
-        roster.handle_status(status("b", &["a", "c", "d", "e"]), None, None, Duration::ZERO);
+        roster.handle_status(status("b", &["a", "c", "d", "e"]), payload(), None, Duration::ZERO);
         assert_eq!(roster.bridge(&peer("c")), Some(peer("b")));
         assert!(roster.has_lease(lease / 2) && !roster.has_lease(lease));
-        roster.handle_status(status("c", &["b", "d", "e"]), None, Some(lease), lease * 3 / 2);
+        roster.handle_status(status("c", &["b", "d", "e"]), payload(), Some(lease), lease * 3 / 2);
         assert!(!roster.has_lease(lease * 3 / 2), "the bridge has not answered");
-        roster.handle_status(status("b", &["a", "c", "d", "e"]), None, Some(lease), lease * 3 / 2);
+        roster.handle_status(status("b", &["a", "c", "d", "e"]), payload(), Some(lease), lease * 3 / 2);
         assert!(roster.has_lease(lease * 3 / 2) && !roster.has_lease(lease * 2));
     }
 }

@@ -78,7 +78,7 @@ impl Fork {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::majority::{Observation, StableView, Voting};
+    use crate::majority::{Observation, StableView};
     use crate::owners::ServiceConfig;
     use crate::owners::roster::{OwnState, Roster};
     use crate::owners::wire::Link;
@@ -92,7 +92,7 @@ mod tests {
         let replaced = VecSet::from(OTHERS.map(peer));
         let mut view = replaced.clone();
         view.insert(peer("a"));
-        let members = view.iter().map(|peer| (peer.clone(), Voting::Ballots)).collect();
+        let members = view.clone();
         let seen = Observation { view, members, is_agreed: true, ..Observation::default() };
         let mut stable = StableView::new(peer("a"), Duration::MAX, false);
         stable.handle_observation(seen, Duration::ZERO);

@@ -175,9 +175,6 @@ fn the_payload_of_a_status() {
 fn the_tenancy_of_a_forked_node() {
     let standing = Standing { is_forked: true, drain_timeout: None };
     let tenancy = Tenancy { declined: [3].into(), has_actors: true, fails_starts: false, standing };
-    let bytes = postcard::to_stdvec(&tenancy).unwrap();
-    // Release 0.1.3 reads three fields.
-    assert_eq!(postcard::from_bytes(&bytes), Ok((vec![3_u32], true, false)));
     check_postcard("owners-tenancy", &[tenancy]);
 }
 
@@ -185,9 +182,6 @@ fn the_tenancy_of_a_forked_node() {
 fn the_tenancy_of_a_draining_node() {
     let standing = Standing { is_forked: false, drain_timeout: Some(Duration::new(120, 5)) };
     let tenancy = Tenancy { declined: [3].into(), has_actors: true, fails_starts: false, standing };
-    let bytes = postcard::to_stdvec(&tenancy).unwrap();
-    // Release 0.1.4 reads four fields.
-    assert_eq!(postcard::from_bytes(&bytes), Ok((vec![3_u32], true, false, false)));
     check_postcard("owners-drain-timeout", &[tenancy]);
 }
 

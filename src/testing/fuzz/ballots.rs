@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::peer;
-use crate::majority::{Ballot, Departures, Observation, StableView, Voting};
+use crate::majority::{Ballot, Departures, Observation, StableView};
 
 /// Fuzzes the decoder of the voting message, which holds departures and a ballot, and a node that receives the message
 /// from its only peer.
@@ -15,18 +15,18 @@ pub fn ballot(input: &[u8]) -> bool {
     let Ok(message) = postcard::from_bytes::<(Departures, Option<Ballot>)>(input) else { return false };
     let encoded = postcard::to_allocvec(&message).unwrap_or_default();
     assert_eq!(postcard::from_bytes(&encoded).as_ref(), Ok(&message), "a ballot must survive a round trip");
+    let (departures, Some(ballot)) = message else { return true };
 
     let seen = Observation {
         view: [me.clone(), other.clone()].into(),
-        members: [(me.clone(), Voting::Ballots), (other.clone(), Voting::Ballots)].into(),
+        members: [me.clone(), other.clone()].into(),
         is_agreed: true,
         ..Observation::default()
     };
     let mut stable = StableView::new(me, Duration::from_secs(25), true);
     let mut now = Duration::ZERO;
     stable.handle_observation(seen.clone(), now);
-    let (departures, ballot) = message;
-    stable.handle_message(&other, departures, ballot, now);
+    stable.handle_ballot(&other, departures, ballot, now);
     for _ in 0..4 {
         let Some(due) = stable.poll_timeout() else { break };
         assert!(due > now, "a timeout must lie ahead");

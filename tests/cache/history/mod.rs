@@ -5,8 +5,6 @@ mod faults;
 mod groups;
 mod lag;
 mod memory;
-#[cfg(feature = "testing")]
-mod old_node;
 mod pages;
 mod quiet;
 mod splits;

@@ -1,33 +1,27 @@
-//! The traffic of a page, with primaries of this release and of release 0.1.4.
+//! The traffic of a page.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use muster_router::transport::memory::MemoryTransport;
 use muster_router::transport::{Frame, Inbound, SendError, Transport, TransportError};
-use muster_router::{Capabilities, NodeId, Peer};
+use muster_router::{NodeId, Peer};
 
 use super::*;
 use crate::support::{random_below, settle};
 
 const PAYLOAD_BYTES: usize = 1000;
 const PAGE_LEN: usize = 20;
-/// The start of the answer in which a node of release 0.1.4 reports its capabilities.
-const RELEASED: [u8; 8] = [191, 222, 255, 127, 0, 0, 0, 0];
 
-/// A transport that counts the bytes sent, and can report its node's capabilities as those of release 0.1.4.
+/// A transport that counts the bytes sent.
 struct Metered {
     inner: MemoryTransport,
     bytes: Arc<AtomicUsize>,
-    is_old: bool,
 }
 
 impl Metered {
-    fn pass(&self, mut frame: Frame) -> Frame {
+    fn pass(&self, frame: Frame) -> Frame {
         self.bytes.fetch_add(frame.len(), Ordering::Relaxed);
-        if self.is_old && frame.body.len() == RELEASED.len() && frame.body.starts_with(&RELEASED[..3]) {
-            frame.body = RELEASED.to_vec().into();
-        }
         frame
     }
 }
@@ -59,22 +53,20 @@ impl Transport for Metered {
     }
 }
 
-/// Reads a page in each direction on each node. Returns the most bytes that one read has moved, in whole pages.
-async fn pages_moved(is_old: bool) -> usize {
+#[tokio::test(start_paused = true)]
+async fn a_page_moves_only_its_own_messages() {
     let network = Network::new();
     let bytes = Arc::new(AtomicUsize::new(0));
     let mut nodes = Vec::new();
     let mut histories = Vec::new();
     for name in NAMES {
-        let transport = Metered { inner: network.node(name), bytes: bytes.clone(), is_old };
+        let transport = Metered { inner: network.node(name), bytes: bytes.clone() };
         let node = Muster::builder("test").transport(transport).start().await.unwrap();
         histories.push(node.history("h").await.unwrap());
         nodes.push(node);
     }
     settle(&nodes).await;
     sleep(5 * SECOND).await;
-    let reported = nodes[0].summary().capabilities[nodes[1].node()];
-    assert_eq!(reported != Capabilities::current(), is_old);
 
     // Random, so that compression saves nothing.
     let mut random = random_below(1);
@@ -95,18 +87,7 @@ async fn pages_moved(is_old: bool) -> usize {
             assert_eq!((&read[..], page.has_more), (&positions[10..][..PAGE_LEN], true));
         }
     }
-    most / (PAGE_LEN * PAYLOAD_BYTES)
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_page_moves_only_its_own_messages() {
-    assert_eq!(pages_moved(false).await, 1);
-}
-
-// Catches: a limit that is sent to a primary which cannot decode it; a reader that returns the further messages.
-#[tokio::test(start_paused = true)]
-async fn a_primary_of_an_older_release_is_asked_without_a_limit() {
-    assert!(pages_moved(true).await >= 12);
+    assert_eq!(most / (PAGE_LEN * PAYLOAD_BYTES), 1);
 }
 
 // Catches: a limit that counts removed messages, so that each of them costs a round trip.

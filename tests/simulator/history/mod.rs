@@ -6,7 +6,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
 mod oracle;
-mod released;
 mod world;
 
 use muster_router::history::HistoryConfig;
@@ -87,12 +86,6 @@ fn splits_lose_no_message() {
 #[test]
 fn a_crash_during_the_merge_loses_no_message() {
     sweep(Scenario::CrashInMerge, "a_crash_during");
-}
-
-// Catches: a merge or a stall while an old node takes part; a loss that no node counts.
-#[test]
-fn with_an_old_node_losses_are_counted() {
-    sweep(Scenario::MixedReleases, "with_an_old_node");
 }
 
 // Catches: a message that a minority acknowledges, or whose position changes at the heal.
@@ -207,15 +200,6 @@ mod mutations {
     #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
     fn empty_start() {
         is_caught(Mutation::EmptyStart, Scenario::RequiredMajority, &["reset", "missed", "lost"]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
-    async fn ignore_payloads() {
-        // The records of the key expire before the heal, so only the payload identifies the retry.
-        let config = HistoryConfig::new("sim").idempotency_window(std::time::Duration::from_secs(5));
-        assert_eq!(released::most_copies_of_a_retry(config.clone()).await, 1);
-        assert_eq!(released::most_copies_of_a_retry(MergeMutation::IgnorePayloads.apply(config)).await, 2);
     }
 
     macro_rules! merge_mutations {

@@ -3,8 +3,6 @@
 //! * The messages of a segment reuse a fixed number of keys in rotation.
 //! * The writer's record has the number and the result of its last append, so that a retry appends nothing twice.
 //! * A merge appends the losing side's messages again. `Moved` records their new marks.
-//! * `keeps_both` is true if every node runs a release that merges in this way. Release 0.1.1 discards the losing
-//!   side's messages instead, so the data that only a merge needs is not written while such a node takes part.
 
 use std::time::Duration;
 
@@ -62,9 +60,8 @@ impl Planner<'_> {
         if self.awaits_merge(&heads) {
             return Ok(None);
         }
-        let Heads { winner, losers, keys: mut obsolete } = heads;
+        let Heads { winner, keys: mut obsolete, .. } = heads;
         let mut head = winner.unwrap_or_else(|| self.empty_head());
-        self.discard(&head, &losers);
         self.prepare(&mut head);
         let last = self.get::<(u64, Appended)>(&Slot::Writer(self.command.writer));
         let mut moved = self.get::<Moved>(&Slot::Moved(self.command.writer));
@@ -109,7 +106,7 @@ impl Planner<'_> {
         };
         // A repeated append that adds no message still writes the head in a new epoch, because the other side of a
         // split may have deleted the head of the first attempt.
-        if !self.writes.is_empty() || !losers.is_empty() || head.written_in != self.command.serving {
+        if !self.writes.is_empty() || head.written_in != self.command.serving {
             self.replace_head(head, obsolete, append.retention.max_age);
         }
         Ok(Some(result))
@@ -168,7 +165,7 @@ impl Planner<'_> {
         // under a key that no later append overwrites lets a merge recognize the duplicate even after the messages have
         // been trimmed.
         let is_repeatable = last_epoch != Some(result.end.epoch);
-        if self.command.keeps_both && is_repeatable {
+        if is_repeatable {
             let key = pinned(&self.key(&slot), Mark { offset: 0, ..result.end });
             if self.get_until::<(u64, Appended)>(&key).is_none() {
                 self.writes.push(put(key, &record, self.now.saturating_add(append.retention.max_age)));
@@ -206,7 +203,7 @@ impl Planner<'_> {
         let is_removed = payload.is_none();
         let payload = payload.unwrap_or_default();
         head.total_bytes = bytes_before.saturating_add(payload.len() as u64);
-        let provenance = Trailer(if self.command.keeps_both { Some(provenance) } else { None });
+        let provenance = Trailer(Some(provenance));
         let slot = Slot::message(&tail.segment, offset);
         let mut stored = Stored { offset, bytes_before, payload, provenance };
         if is_removed {
@@ -276,8 +273,7 @@ impl Planner<'_> {
             }
             self.load_archive(head);
         }
-        let max_segments = if self.command.keeps_both { MAX_LOG_SEGMENTS } else { MAX_SEGMENTS };
-        cut.min_first = cut.min_first.max(head.extent.first_within(max_segments));
+        cut.min_first = cut.min_first.max(head.extent.first_within(MAX_LOG_SEGMENTS));
         // Epochs that would move to the archive are searched for expired messages, and dropped if all have expired.
         cut.search_until = head.extent.first_within(MAX_SEGMENTS);
         self.advance(&mut head.extent, tail.previous.offset, &mut cut, deletes);
@@ -285,13 +281,7 @@ impl Planner<'_> {
         let trimmed_bytes = if first > tail.previous.offset { tail.bytes_before } else { cut.trimmed_bytes };
         head.note_trim(first, trimmed_bytes);
         let covering = head.extent.segments.iter().rposition(|segment| segment.first < first);
-        let mut dropped = covering.unwrap_or(0);
-        if !self.command.keeps_both {
-            // A node of release 0.1.1 takes part, so the head has no list of trimmed epochs. Their segments stay in the
-            // extent as far as they fit, because a retry is checked against them.
-            dropped = dropped.min(head.extent.segments.len().saturating_sub(MAX_SEGMENTS));
-        }
-        let trimmed: Vec<Mark> = head.extent.ends().take(dropped).collect();
+        let trimmed: Vec<Mark> = head.extent.ends().take(covering.unwrap_or(0)).collect();
         head.extent.segments.drain(..trimmed.len());
         // The other side of a split may still have these messages, and a merge must not bring them back.
         if !self.rules.breaks(MergeMutation::ForgetTrimmed) {

@@ -13,8 +13,7 @@
 //! that. An append needs neither, unless it opens an epoch, trims the end of one, or is a retry.
 //!
 //! # Invariants
-//! * **A stored extent is valid without the archive.** It begins after the archived messages. A primary of release
-//!   0.1.1 or 0.1.2 therefore takes those for trimmed, and drops the [`Archive`] when it writes the head.
+//! * **A stored extent is valid without the archive.** It begins after the archived messages.
 //! * **A chunk never changes.** The append that opens its last epoch writes it, and an epoch continues one earlier
 //!   mark, so the chunk is true for every side of a split that has this epoch.
 //! * **A chunk is not deleted**, because another side may need it. It expires with its newest message.
@@ -93,9 +92,6 @@ impl Planner<'_> {
         // The extent must also cover the offset before its first message.
         head.extent.first = last_archived.next().saturating_add(1);
         oldest.last = oldest.last.min(last_archived.next());
-        if !self.command.keeps_both {
-            return head.set_archive(None);
-        }
         let is_listed = |epoch: u64| head.extent.segments.iter().any(|segment| segment.epoch == epoch);
         let newest = match head.archive() {
             // The newest chunk still overlaps the head's list, so the two cover all segments.

@@ -1,8 +1,7 @@
 //! Edits: removing one message from a log, and clearing a log.
 //!
 //! # Invariants
-//! * **A removed message keeps its offset**, its deadline and its [`Provenance`], as a tombstone. Release 0.1.1 takes
-//!   that for a missing message, and so does this release while such a node takes part.
+//! * **A removed message keeps its offset**, its deadline and its [`Provenance`], as a tombstone.
 //! * **A cleared log starts again** in a new epoch, so it contains no earlier mark.
 //! * **Each edit writes a head with a new stamp.** A reader that sees another stamp drops its buffers.
 //! * **The latest clear wins a merge**, which then skips the other sides' earlier messages.

@@ -54,13 +54,15 @@ const CENSUS_LIFETIME: Duration = Duration::from_secs(30);
 /// The variant of the ranks. A primary that evicts for a backup must rank the records as that backup does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// That of release 0.1.4: all messages are ranked by size alone, and the expired logs have the last rank.
-    BySize,
     /// The reserve of the expired logs has `1 << reserve_bits` bytes.
     Current { reserve_bits: u16 },
 }
 
 impl Order {
+    #[cfg(test)]
+    #[allow(non_upper_case_globals, reason = "stands for a variant in `golden_bytes_of_a_trim`")]
+    pub(crate) const BySize: Self = Self::Current { reserve_bits: 0 };
+
     /// Returns the order of a node with these options.
     pub(crate) fn of(config: &CacheConfig) -> Self {
         let reserve = config.memory_per_partition().unwrap_or(0) / EXPIRED_RESERVE_DIVISOR;
@@ -68,7 +70,7 @@ impl Order {
     }
 }
 
-/// A [`Level`] and its [`Order`] on the wire. Release 0.1.4 sends the rank alone, which reads as [`Order::BySize`].
+/// A [`Level`] and its [`Order`] on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WireLevel {
     order_and_rank: u16,
@@ -77,11 +79,8 @@ pub(crate) struct WireLevel {
 
 impl WireLevel {
     pub(crate) fn new(level: Level, order: Order) -> Self {
-        let order = match order {
-            Order::BySize => 0,
-            Order::Current { reserve_bits } => reserve_bits,
-        };
-        Self { order_and_rank: (order << RANK_BITS) | level.rank, percent: level.percent }
+        let Order::Current { reserve_bits } = order;
+        Self { order_and_rank: (reserve_bits << RANK_BITS) | level.rank, percent: level.percent }
     }
 
     pub(crate) fn level(self) -> Level {
@@ -89,10 +88,7 @@ impl WireLevel {
     }
 
     pub(crate) fn order(self) -> Order {
-        match self.order_and_rank >> RANK_BITS {
-            0 => Order::BySize,
-            reserve_bits => Order::Current { reserve_bits },
-        }
+        Order::Current { reserve_bits: self.order_and_rank >> RANK_BITS }
     }
 }
 
@@ -339,7 +335,7 @@ impl<'a> Ranking<'a> {
             match Kind::of(key) {
                 Kind::Message { log } => {
                     if current_log.replace(log) != Some(log) {
-                        rank_log(&mut messages[log_start..], order);
+                        rank_log(&mut messages[log_start..]);
                         log_start = messages.len();
                     }
                     let stored = postcard::from_bytes::<u64>(value).unwrap_or(0);
@@ -355,7 +351,7 @@ impl<'a> Ranking<'a> {
                 }
             }
         }
-        rank_log(&mut messages[log_start..], order);
+        rank_log(&mut messages[log_start..]);
         let (expired, expired_keys) =
             if has_old_head { expired_beyond_reserve(store, order, now) } else { Default::default() };
         last.records -= expired.records;
@@ -380,7 +376,7 @@ impl<'a> Ranking<'a> {
 fn expired_beyond_reserve(store: &Store, order: Order, now: Duration) -> (Amount, Vec<&[u8]>) {
     let mut excess = Amount::default();
     let mut keys = Vec::new();
-    let Order::Current { reserve_bits } = order else { return (excess, keys) };
+    let Order::Current { reserve_bits } = order;
     let mut total = 0;
     for (key, bytes) in expired::records(store, now) {
         keys.push(key);
@@ -393,14 +389,14 @@ fn expired_beyond_reserve(store: &Store, order: Order, now: Duration) -> (Amount
 }
 
 /// Ranks the messages of one log. The deadline tells their age, because the offsets restart when a head is lost.
-fn rank_log(messages: &mut [Candidate<'_>], order: Order) {
+fn rank_log(messages: &mut [Candidate<'_>]) {
     messages.sort_by_key(|message| (message.deadline, message.offset));
     let mut size = 0;
     let mut base = 0;
     for message in messages.iter_mut().rev() {
         size = SMALL_LOG_BYTES.max(size + message.bytes);
         message.rank = base + rank_of(size);
-        if !message.is_removed && order != Order::BySize {
+        if !message.is_removed {
             base = OLDER;
         }
     }
@@ -418,25 +414,15 @@ fn rank_of(bytes: u64) -> u16 {
 mod tests {
     use super::*;
 
-    // Catches: a backup of release 0.1.4 whose request selects nothing; a tombstone that passes for the newest message.
+    // Catches: a tombstone that passes for the newest message.
     #[test]
-    fn only_the_current_order_spares_the_newest_message() {
-        let ranks = |order| {
-            let mut messages = [(0, 1 << 20, false), (1, 1 << 20, false), (2, 100, true)].map(
-                |(offset, bytes, is_removed)| Candidate {
-                    key: &[],
-                    bytes,
-                    rank: 0,
-                    deadline: None,
-                    offset,
-                    is_removed,
-                },
-            );
-            rank_log(&mut messages, order);
-            messages.map(|message| message.rank)
-        };
-        assert_eq!(ranks(Order::BySize), [178, 162, 2]);
-        assert_eq!(ranks(Order::Current { reserve_bits: 14 }), [OLDER + 178, 162, 2]);
+    fn the_newest_message_ranks_below_the_older_ones() {
+        let mut messages =
+            [(0, 1 << 20, false), (1, 1 << 20, false), (2, 100, true)].map(|(offset, bytes, is_removed)| {
+                Candidate { key: &[], bytes, rank: 0, deadline: None, offset, is_removed }
+            });
+        rank_log(&mut messages);
+        assert_eq!(messages.map(|message| message.rank), [OLDER + 178, 162, 2]);
     }
 
     /// A backup names a rank to its primary, so all releases must have the same.

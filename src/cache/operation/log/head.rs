@@ -24,11 +24,11 @@ pub(super) struct Head {
     /// The payload bytes ever appended, and a lower bound of those before `extent.first`.
     pub(super) total_bytes: u64,
     pub(super) trimmed_bytes: u64,
-    /// Absent while a node of release 0.1.1 takes part.
+    /// Absent in an empty log, and in a head that was stored by release 0.1.1, or beside it.
     pub(super) split: Trailer<SplitFields>,
 }
 
-/// The part of a head that release 0.1.1 does not know.
+/// The part of a head that a merge needs.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct SplitFields {
     /// True if the head was written outside the majority.
@@ -43,7 +43,6 @@ pub(super) struct SplitFields {
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Ending {
     edits: Edits,
-    /// Release 0.1.2 ignores it.
     archive: Trailer<Archive>,
 }
 
@@ -66,6 +65,10 @@ impl Head {
 
     pub(super) fn edits(&self) -> Option<&Edits> {
         Some(&self.split.0.as_ref()?.ending.0.as_ref()?.edits)
+    }
+
+    pub(super) fn is_edited(&self) -> bool {
+        self.edits().is_some()
     }
 
     pub(super) fn edits_mut(&mut self) -> &mut Edits {
@@ -146,7 +149,7 @@ impl Head {
     /// Records that the oldest retained message is at `first`, after at least `trimmed_bytes` of payloads.
     pub(super) fn note_trim(&mut self, first: u64, trimmed_bytes: u64) {
         self.trimmed_bytes = trimmed_bytes;
-        if self.edits().is_some() {
+        if self.is_edited() {
             self.edits_mut().removed.retain(|offset| *offset >= first);
         }
     }
@@ -162,22 +165,19 @@ impl Head {
     /// Removes the head that counts from `heads`, and leaves those with messages that it does not cover.
     ///
     /// The head with the latest clear wins, and otherwise the majority's. Among equals, the head written with the most
-    /// nodes wins, and then the one from the partition's later epoch. `keeps_both` is false while a node of release
-    /// 0.1.1 takes part, which does not record the majority.
+    /// nodes wins, and then the one from the partition's later epoch.
     pub(super) fn take_winner(
         heads: &mut Vec<Head>,
-        keeps_both: bool,
         clear_age: impl Fn(&Head) -> Option<Duration>,
     ) -> Option<Head> {
-        let in_majority =
-            |head: &Head| !(keeps_both && head.split.0.as_ref().is_some_and(|split| split.in_minority));
+        let in_majority = |head: &Head| head.split.0.as_ref().is_none_or(|split| !split.in_minority);
         let rank = |head: &Head| (clear_age(head).map(Reverse), in_majority(head), head.nodes);
         sort_by(heads, |a, b| (rank(a), &a.written_in).cmp(&(rank(b), &b.written_in)));
         let mut winner = heads.pop()?;
         // A side that has appended nothing of its own loses nothing by following the other.
         let continues =
             |head: &Head, other: &Head| head.covers(other.extent.end()) && !other.covers(head.extent.end());
-        while keeps_both && let Some(index) = heads.iter().rposition(|head| continues(head, &winner)) {
+        while let Some(index) = heads.iter().rposition(|head| continues(head, &winner)) {
             winner = heads.remove(index);
         }
         heads.retain(|head| head.extent.last > 0 && !winner.covers(head.extent.end()));

@@ -1,4 +1,4 @@
-//! Lists the logs of a partition with the cache's [`Page`] command, which every release with a history executes.
+//! Lists the logs of a partition with the cache's [`Page`] command.
 //!
 //! The heads sort last in a partition, and those of one log are adjacent, so the pages cover no message.
 

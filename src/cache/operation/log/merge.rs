@@ -115,14 +115,15 @@ impl Planner<'_> {
             return true;
         }
         let Some(mut head) = winner else { return true };
-        let is_edited = self.merges() && self.is_edited(&head);
+        if self.rules.breaks(MergeMutation::DiscardLoser) {
+            losers.clear();
+        }
+        let is_edited = head.is_edited();
         if is_edited && losers.is_empty() {
             self.reconcile(head, obsolete, retention);
             return true;
         }
-        let next_loser = if self.merges() { losers.last() } else { None };
-        let Some(loser) = next_loser else {
-            self.discard(&head, &losers);
+        let Some(loser) = losers.last() else {
             self.delete_other_heads(&head, obsolete);
             return true;
         };
@@ -159,14 +160,6 @@ impl Planner<'_> {
         self.writes.push(Write::DeleteKeys(keys));
     }
 
-    /// Counts the messages of `losers` as lost.
-    pub(super) fn discard(&mut self, winner: &Head, losers: &[Head]) {
-        for loser in losers {
-            let count = loser.extent.end().next().saturating_sub(first_unmerged(winner, loser));
-            self.tally.lost = self.tally.lost.saturating_add(count);
-        }
-    }
-
     /// Appends the next messages of `loser` to `head`.
     fn move_messages(
         &mut self,
@@ -177,7 +170,7 @@ impl Planner<'_> {
     ) {
         let first = first_unmerged(head, loser);
         let shared = loser.extent.ends().rev().find_map(|end| Some(head.extent.last_shared(end)?.offset));
-        // Release 0.1.1 does not record the epochs that it trims, so its messages may be from before the fork.
+        // A head stored by release 0.1.1 lacks its trimmed epochs, so its messages may be from before the fork.
         let may_be_shared = shared.is_none() && head.extent.segment_at(0).is_none();
         let (batch, through) = self.next_batch(loser, first, retention);
         let missing = through.saturating_add(1).saturating_sub(first).saturating_sub(batch.len() as u64);

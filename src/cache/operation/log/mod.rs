@@ -39,7 +39,7 @@
 //!   which is the order of a merge. A record counts only if the head contains its mark.
 //! * **The majority's log continues.** Each side of a split writes a head of its own and deletes the earlier
 //!   ones, so the cache's merge keeps both. [`head`] chooses between them, and [`merge`] appends the loser's
-//!   messages to the winner. While a node of release 0.1.1 takes part, they are discarded and counted.
+//!   messages to the winner.
 //! * **A read never replaces a head**, because it could then win against real appends. It is still a write
 //!   command, so it returns only committed messages, and a superseded primary cannot answer it.
 //! * **Keys are reused**, so a busy log leaves no trail of tombstones.
@@ -139,11 +139,8 @@ pub(crate) struct LogCommand {
     /// stopped waiting for the absent nodes.
     #[serde(skip)]
     pub(crate) stands_alone: bool,
-    /// True if every node with the cache open runs a release after 0.1.1, and so keeps both sides' messages after a
-    /// split.
     #[serde(skip)]
     pub(crate) keeps_both: bool,
-    /// True if every such node also knows [`Action::Edit`] and its tombstones.
     #[serde(skip)]
     pub(crate) knows_edits: bool,
 }
@@ -153,12 +150,11 @@ pub(crate) enum Action {
     /// Reads a page that starts at this offset.
     Read(u64),
     Append(Append),
-    /// Executes one step of a merge. The result is `true` if it was the last. Release 0.1.1 does not know it.
+    /// Executes one step of a merge. The result is `true` if it was the last.
     Merge(Retention),
-    /// The result is the last offset that the edit affects, or 0. Needs the capability `HistoryEdits`.
+    /// The result is the last offset that the edit affects, or 0.
     Edit(Edit, Retention),
-    /// Like [`Action::Read`], but the page ends after `limit` messages that are not removed. Needs the capability
-    /// `HistoryPages`.
+    /// Like [`Action::Read`], but the page ends after `limit` messages that are not removed.
     ReadAtMost {
         from: u64,
         limit: u64,
@@ -213,12 +209,12 @@ pub(crate) struct Tally {
 /// The value of a message's record.
 #[derive(Serialize, Deserialize)]
 struct Stored {
-    /// A tombstone has [`Stored::REMOVED`] set, so that release 0.1.1 never finds it.
+    /// A tombstone has [`Stored::REMOVED`] set.
     offset: u64,
     /// The payload bytes of all earlier messages.
     bytes_before: u64,
     payload: Bytes,
-    /// Absent if a node of release 0.1.1 took part.
+    /// Absent in a message that was stored by release 0.1.1, or beside it.
     provenance: Trailer<Provenance>,
 }
 
@@ -391,12 +387,15 @@ pub(crate) fn forked_logs(store: &Store) -> Vec<Bytes> {
 /// protects the head from eviction.
 #[cfg(feature = "history")]
 pub(crate) fn head_identity(store: &Store, log: &Bytes) -> Option<Mark> {
-    let command = LogCommand::new(log.clone(), 0, Action::Read(0));
-    let heads = Planner::new(&command, store, MergeRules::default(), Duration::ZERO).heads();
-    if heads.keys.len() != 1 {
-        return None;
-    }
-    heads.winner.map(|head| head.identity())
+    with_encoding(&(true, log), |prefix| {
+        let mut heads = store.pairs_with_prefix(prefix);
+        let first = heads.next()?;
+        if heads.next().is_some() {
+            return None;
+        }
+        let head: Head = postcard::from_bytes(first.value).ok()?;
+        Some(head.identity())
+    })
 }
 
 /// Returns the payloads of the messages of `log` that any head in `store` covers.
@@ -409,7 +408,8 @@ pub(crate) fn stored_payloads(store: &Store, log: &Bytes) -> Vec<Bytes> {
     for mut head in losers.into_iter().chain(winner) {
         planner.load_archive(&mut head);
         let offsets = head.extent.first..=head.extent.last;
-        payloads.extend(offsets.filter_map(|offset| Some(planner.message(&head.extent, offset)?.payload)));
+        let messages = offsets.filter_map(|offset| planner.message(&head.extent, offset));
+        payloads.extend(messages.filter(|stored| !stored.is_removed()).map(|stored| stored.payload));
     }
     payloads
 }
@@ -490,20 +490,13 @@ impl<'a> Planner<'a> {
         Self { command, store, rules, now, writes: SmallVec::new(), tally: Tally::default() }
     }
 
-    /// Returns `true` if the messages of a losing head are appended to the winner, and not discarded.
-    fn merges(&self) -> bool {
-        self.command.keeps_both && !self.rules.breaks(MergeMutation::DiscardLoser)
-    }
-
     /// Returns `true` if one of several heads has messages or edits that the winner must take over.
     fn awaits_merge(&self, heads: &Heads) -> bool {
-        let is_edited = || heads.winner.as_ref().is_some_and(|head| self.is_edited(head));
-        self.merges() && (!heads.losers.is_empty() || (heads.keys.len() > 1 && is_edited()))
-    }
-
-    /// Returns `true` if `head` carries edits, and every node knows how to merge them.
-    fn is_edited(&self, head: &Head) -> bool {
-        self.command.knows_edits && head.edits().is_some()
+        if self.rules.breaks(MergeMutation::DiscardLoser) {
+            return false;
+        }
+        !heads.losers.is_empty()
+            || (heads.keys.len() > 1 && heads.winner.as_ref().is_some_and(Head::is_edited))
     }
 
     /// Returns the time since a record was first written, given the `deadline` that was then `lifetime` away.
@@ -554,10 +547,7 @@ impl<'a> Planner<'a> {
         let segment = extent.segment_at(offset)?;
         let key = self.key(&Slot::message(segment, offset));
         let at = |key: &Term| self.get_until::<Stored>(key).filter(|(stored, _)| stored.offset() == offset);
-        let found = at(&key).or_else(|| at(&pinned(&key, Mark { epoch: segment.epoch, offset })));
-        // While a node that knows no edits takes part, a tombstone counts as missing: that node's readers would take it
-        // for an empty message.
-        found.filter(|(stored, _)| self.command.knows_edits || !stored.is_removed())
+        at(&key).or_else(|| at(&pinned(&key, Mark { epoch: segment.epoch, offset })))
     }
 
     /// Returns an identifier for the epoch that starts at `offset`. The partition's epoch and sequence number
@@ -589,9 +579,9 @@ impl<'a> Planner<'a> {
                 self.load_archive(head);
             }
         }
-        let is_edited = losers.iter().any(|head| self.is_edited(head));
+        let is_edited = losers.iter().any(Head::is_edited);
         let clear_age = |head: &Head| if is_edited { self.clear_age(head) } else { None };
-        let mut winner = Head::take_winner(&mut losers, self.command.keeps_both, clear_age);
+        let mut winner = Head::take_winner(&mut losers, clear_age);
         if is_edited && let Some(winner) = &mut winner {
             // The winner must take over the other heads' edits, so it gets an `Edits` of its own.
             winner.edits_mut();
@@ -602,17 +592,10 @@ impl<'a> Planner<'a> {
     }
 
     /// Prepares the winner for changes by this primary: a segment from another epoch of the partition may not be
-    /// extended, and the head gets the format that every node understands.
+    /// extended, and a head without `SplitFields` gets them.
     fn prepare(&self, head: &mut Head) {
         head.owns_segment &= head.written_in == self.command.serving;
-        if self.command.keeps_both {
-            head.split.0.get_or_insert_default();
-        } else {
-            // Release 0.1.1 knows no `SplitFields`, so the head loses it, and the archive in it. The next trim must
-            // still find the archived messages to delete them.
-            self.load_archive(head);
-            head.split.0 = None;
-        }
+        head.split.0.get_or_insert_default();
     }
 
     /// Writes `head` as that of the current epoch, and deletes the records of `obsolete` and the other heads.

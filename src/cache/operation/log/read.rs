@@ -20,7 +20,7 @@ pub(crate) struct LogPage {
     pub(crate) extras: Trailer<Extras>,
 }
 
-/// The part of a page that release 0.1.1 does not know.
+/// The part of a page that is sent only after a merge or an edit.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Extras {
     /// By offset, the first mark of each message that a merge has appended again.

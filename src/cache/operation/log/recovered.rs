@@ -1,4 +1,4 @@
-//! Recovers the [`Provenance`] of a message that was stored without one, beside a node of release 0.1.1.
+//! Recovers the [`Provenance`] of a message that was stored without one, by release 0.1.1 or beside it.
 //!
 //! A merge needs the provenance to lead a retry to the message's new mark. The records of idempotency keys and of
 //! writers name the former mark for as long as a retry can come.

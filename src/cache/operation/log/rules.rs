@@ -29,7 +29,7 @@ pub enum MergeMutation {
     IgnoreRemovals,
     /// A clear does not reach the messages of other sides.
     IgnoreClears,
-    /// A retry that was appended while a node of release 0.1.1 took part is not recognized by its payload.
+    /// A retry that is stored without its provenance is not recognized by its payload.
     IgnorePayloads,
 }
 

@@ -1,8 +1,8 @@
-//! An optional last field, which extends an encoding that release 0.1.1 also reads and writes.
+//! An optional last field, which extends an encoding. A record that was stored without it still decodes.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// `None` encodes to no bytes. Release 0.1.1 ignores the bytes that follow the fields which it knows.
+/// `None` encodes to no bytes.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Trailer<T>(pub(crate) Option<T>);
 

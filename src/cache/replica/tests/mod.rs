@@ -371,7 +371,7 @@ fn a_partition_is_created_once_and_served_by_its_first_ring_owner() {
     for seed in 0..20 {
         let mut net = Net::new(seed, &NAMES[..3], config(3));
         net.settle();
-        assert_eq!(net.primaries.len(), 1);
+        assert_eq!(net.primaries.len(), 2, "one epoch creates the partition, and one establishes it");
         let ticket = net.write(1, true, WriteMode::Sync).unwrap();
         net.settle();
         assert!(net.is_acknowledged(ticket));

@@ -1,7 +1,6 @@
 //! Tests when tombstones are purged during a split, and how that affects the merge.
 
 use super::*;
-use crate::cache::store::MergePlan;
 
 /// Isolates the primary, which applies an `Async` delete, while the majority commits a `Sync` write. The
 /// split heals long after `tombstone_ttl`. Returns the network and the ticket of the `Sync` write.
@@ -43,9 +42,10 @@ fn a_side_without_the_expected_nodes_keeps_its_tombstones() {
 
 /// The counterpart: without `expected_nodes`, neither side knows that it is the minority.
 #[test]
-fn a_side_that_missed_purged_tombstones_is_discarded() {
+fn a_merge_that_misses_a_purged_delete_reports_it() {
     let (net, _) = split_for_long(0);
-    assert!(net.discarded > 0 && net.held(1).is_none());
+    assert!(net.discarded > 0);
+    assert!(net.held(2).is_some(), "the write committed by the larger side survives");
 }
 
 /// Makes `side` a side of a split that continues by itself, under its first node.
@@ -62,7 +62,7 @@ fn purge_a_delete(net: &mut Net, primary: &Peer, key: i64) {
     net.run_for(Duration::from_secs(40));
 }
 
-/// Splits three replicas so that each replaces another in a merge. The nodes are named by the order of their versions.
+/// Splits three replicas so that each has missed a delete whose tombstone another has purged.
 fn split_into_a_cycle(seed: u64) -> Net {
     let mut net = Net::new(seed, &NAMES[..3], config(3).tombstone_ttl(Duration::from_secs(2)));
     net.settle();
@@ -76,17 +76,12 @@ fn split_into_a_cycle(seed: u64) -> Net {
     continue_apart(&mut net, std::slice::from_ref(&high));
     purge_a_delete(&mut net, &low, 3);
     net.write_at(&high, 4, true, WriteMode::Sync).unwrap();
-    let store = |node: &Peer| net.nodes[node].replica.store();
-    for (loser, winner) in [(&low, &middle), (&middle, &high), (&high, &low)] {
-        let plan = store(loser).merge_plan(&store(winner).snapshot_header());
-        assert!(matches!(plan, MergePlan::KeepTheirs { .. }), "{loser} and {winner}: {plan:?}");
-    }
     net
 }
 
-// Catches: primaries that keep yielding to each other, each before it has discarded the replica that it replaces.
+// Catches: primaries that keep yielding to each other.
 #[test]
-fn three_replicas_that_replace_each_other_in_a_cycle_leave_one() {
+fn three_replicas_that_have_missed_purged_deletes_merge_in_few_epochs() {
     for seed in 1..=20 {
         let mut net = split_into_a_cycle(seed);
         let before = net.primaries.len();
@@ -96,30 +91,4 @@ fn three_replicas_that_replace_each_other_in_a_cycle_leave_one() {
         let epochs = net.primaries.len() - before;
         assert!(epochs <= 2 * net.nodes.len(), "seed {seed}: {epochs} epochs");
     }
-}
-
-// Catches: an acknowledged write that its primary already knows to be discarded.
-#[test]
-fn a_primary_that_is_to_be_replaced_accepts_no_write() {
-    let is_to_be_replaced = |replica: &mut Replica, ctx: Context<'_>| match &replica.role {
-        Role::Leading(leading) => {
-            leading.effective && merge::replacing_peer(leading, &replica.store, ctx).is_some()
-        }
-        Role::Idle | Role::Following(_) => false,
-    };
-    let mut refused = 0;
-    for seed in 1..=20 {
-        let mut net = split_into_a_cycle(seed);
-        net.heal();
-        for _ in 0..200 {
-            net.step();
-            for node in net.peers() {
-                if net.with(&node, is_to_be_replaced) {
-                    assert!(net.write_at(&node, 5, true, WriteMode::Sync).is_err(), "seed {seed}");
-                    refused += 1;
-                }
-            }
-        }
-    }
-    assert!(refused > 0);
 }

@@ -26,7 +26,6 @@ use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::oracle::{Allowed, Client, Ledger};
-use super::released::Mixed;
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 const GROUPS: [&str; 3] = ["red", "green", "blue"];
@@ -51,8 +50,6 @@ pub(super) enum Scenario {
     Splits,
     /// The same with two sides of two nodes or more, and a crash during the merge.
     CrashInMerge,
-    /// Like `Splits`, but one node applies the rule of release 0.1.1.
-    MixedReleases,
     /// Like `Splits` with full retention and `require_majority`.
     RequiredMajority,
     /// Like `Crashes`, while clients remove messages and scroll back.
@@ -73,7 +70,6 @@ impl Scenario {
             self,
             Self::Splits
                 | Self::CrashInMerge
-                | Self::MixedReleases
                 | Self::RequiredMajority
                 | Self::EditsInSplits
                 | Self::AllCutOff
@@ -166,7 +162,7 @@ pub(super) fn run(
     LocalSet::new().block_on(&runtime, async {
         let mut dice = Dice(Xoshiro256PlusPlus::seed_from_u64(seed));
         let size = match scenario {
-            Scenario::Splits | Scenario::MixedReleases | Scenario::EditsInSplits => 2 + dice.below(4),
+            Scenario::Splits | Scenario::EditsInSplits => 2 + dice.below(4),
             Scenario::Newcomers => 2 + dice.below(2),
             Scenario::CrashInMerge => 4 + dice.below(2),
             _ => 3 + dice.below(3),
@@ -295,9 +291,9 @@ impl World {
         self.opened.borrow().iter().map(|history| counter(history.stats())).sum()
     }
 
-    /// A counted loss is allowed only with a cause: an old node, or a limit that the publishers reach.
+    /// A counted loss is allowed only with a cause: a limit that the publishers reach.
     fn allowed(&self) -> Allowed {
-        let has_cause = self.scenario == Scenario::MixedReleases || self.config.max_messages < 10_000;
+        let has_cause = self.config.max_messages < 10_000;
         if has_cause && self.count(|stats| stats.messages_lost) > 0 {
             Allowed::Losses
         } else if self.scenario == Scenario::Chaos
@@ -453,7 +449,6 @@ impl World {
                 Scenario::Chaos => dice.below(8),
                 Scenario::Splits
                 | Scenario::CrashInMerge
-                | Scenario::MixedReleases
                 | Scenario::RequiredMajority
                 | Scenario::AllCutOff
                 | Scenario::EditsInSplits => {
@@ -539,8 +534,7 @@ impl World {
     }
 
     async fn start(&self, node: usize) -> Muster {
-        let old = (self.scenario == Scenario::MixedReleases).then_some(NAMES[0]);
-        let transport = Mixed { inner: self.network.node(self.name(node)), old };
+        let transport = self.network.node(self.name(node));
         let mut config = Config::default();
         config.zone = zone_of(self.seed, node, self.opened.borrow().len() as u64);
         self.log(format!("start {} in zone {:?}", self.name(node), config.zone));

@@ -165,7 +165,6 @@ fn golden_bytes_of_edits() {
     let mut head = Head::empty(7);
     *head.edits_mut() = Edits { stamp: 3, clear: Some(7), removed: [4].into() };
     assert_eq!(bytes(encode(&head.split)), [0, 0, 3, 1, 7, 1, 4]);
-    // Release 0.1.1 compares the first field with the offset that it wants.
     let stored = Stored { offset: 1, bytes_before: 2, payload: "p".into(), provenance: Trailer(None) };
     assert_eq!(decode(&encode(&stored.into_tombstone())), Some((1u64 << 63 | 1, 2u64, Bytes::new())));
 }

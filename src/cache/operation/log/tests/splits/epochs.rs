@@ -7,18 +7,6 @@ use super::*;
 /// The number of the archive's variant of [`Slot`].
 const ARCHIVE: u32 = 8;
 
-/// A head as release 0.1.2 decodes and writes it.
-#[derive(Serialize, Deserialize)]
-struct ReleasedHead {
-    extent: Extent,
-    written_in: Option<Epoch>,
-    nodes: usize,
-    owns_segment: bool,
-    total_bytes: u64,
-    trimmed_bytes: u64,
-    split: Trailer<(bool, Vec<Mark>, Trailer<Edits>)>,
-}
-
 impl Side {
     /// Appends each number in an epoch of its own, and returns the marks.
     fn append_in_epochs(&mut self, writer: u64, numbers: RangeInclusive<u64>) -> Vec<Mark> {
@@ -38,15 +26,6 @@ impl Side {
         let prefix = encode(&(false, Bytes::from("g"), variant));
         let pairs = self.primary.store.pairs_with_prefix(bytes_of(&prefix));
         pairs.map(|pair| Term::Bytes(Bytes::copy_from_slice(pair.key))).collect()
-    }
-
-    fn head_key(&self) -> Term {
-        Slot::Head(Some(&self.primary.epoch)).key(&"g".into())
-    }
-
-    fn released_head(&self) -> ReleasedHead {
-        let pair = self.primary.store.pair(bytes_of(&self.head_key())).unwrap();
-        postcard::from_bytes(pair.value).unwrap()
     }
 
     /// Returns the number of writes of the next append in this epoch, and the bytes of its records.
@@ -210,28 +189,12 @@ fn edits_reach_archived_messages() {
     assert_eq!(side.merged(), "new");
 }
 
-// Catches: a head from which an old primary reads an offset without its epoch, or reads the archive as edits.
-#[test]
-fn an_old_primary_takes_archived_messages_for_trimmed() {
-    let mut side = Side::new(10_000);
-    let marks = side.append_in_epochs(1, 2..=100);
-    let head = side.released_head();
-    assert_eq!((head.extent.segments.len(), head.extent.first), (MAX_SEGMENTS, 38));
-    assert_eq!(head.extent.mark_near(0), marks[35]);
-    let (_, absorbed, edits) = head.split.0.clone().unwrap();
-    assert_eq!(absorbed, marks[3..35]);
-    assert_eq!(edits.0.unwrap_or_default(), Edits::default());
-    side.primary.apply(&[put(side.head_key(), &head, HEAD_TTL)]);
-    side.append_in_epochs(1, 101..=200);
-    assert_eq!(side.merged(), words(38..=200));
-}
-
 // Catches: an extent that outgrows the frame of a page.
 #[test]
 fn the_epochs_of_a_log_are_bounded() {
     let mut side = Side::new(1_000_000);
     side.append_in_epochs(1, 2..=5);
-    let command = LogCommand { keeps_both: true, ..LogCommand::new("g".into(), 1, Action::Read(0)) };
+    let command = LogCommand::new("g".into(), 1, Action::Read(0));
     let mut planner = Planner::new(&command, &side.primary.store, MergeRules::all(), side.now);
     let mut head = planner.heads().winner.unwrap();
     while head.extent.segments.len() < archive::MAX_LOG_SEGMENTS + 2 {

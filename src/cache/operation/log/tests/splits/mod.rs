@@ -4,13 +4,14 @@ mod edits;
 mod epochs;
 
 use super::*;
-use crate::cache::store::MergePlan;
 
 #[derive(Clone)]
 struct Side {
     primary: Primary,
     in_minority: bool,
-    keeps_both: bool,
+    /// True if the side stores its records [`in_first_layout`].
+    has_first_layout: bool,
+    rules: MergeRules,
     now: Duration,
     tally: Tally,
 }
@@ -19,7 +20,14 @@ impl Side {
     /// Creates a log with the message `shared`.
     fn new(max_messages: u64) -> Self {
         let (primary, tally) = (Primary::new(max_messages), Tally::default());
-        let mut side = Self { primary, in_minority: false, keeps_both: true, now: Duration::ZERO, tally };
+        let mut side = Self {
+            primary,
+            in_minority: false,
+            has_first_layout: false,
+            rules: MergeRules::all(),
+            now: Duration::ZERO,
+            tally,
+        };
         side.append(0, 1, "shared");
         side
     }
@@ -46,16 +54,18 @@ impl Side {
             serving: Some(self.primary.epoch.clone()),
             nodes: 1,
             in_minority: self.in_minority.then_some(PartitionId::new(0)),
-            keeps_both: self.keeps_both,
-            knows_edits: self.keeps_both,
             ..LogCommand::new("g".into(), writer, action)
         };
-        command.plan(&self.primary.store, MergeRules::all(), self.now).unwrap()
+        command.plan(&self.primary.store, self.rules, self.now).unwrap()
     }
 
     fn run<T: DeserializeOwned>(&mut self, writer: u64, action: Action) -> Option<T> {
         let Plan { writes, outcome, tally } = self.plan(writer, action);
-        self.primary.apply(&writes);
+        if self.has_first_layout {
+            self.primary.apply(&in_first_layout(&writes));
+        } else {
+            self.primary.apply(&writes);
+        }
         self.tally = Tally {
             reappended: self.tally.reappended + tally.reappended,
             lost: self.tally.lost + tally.lost,
@@ -81,12 +91,8 @@ impl Side {
         let mut side = self.split(self.primary.epoch.counter.max(other.primary.epoch.counter) + 1, false);
         let entries = other.primary.store.chunk(None, usize::MAX).entries;
         let store = &side.primary.store;
-        let common = store.lineage().common(
-            store.applied(),
-            other.primary.store.lineage(),
-            other.primary.store.applied(),
-        );
-        let (write, losers) = store.plan_merge(&MergePlan::Merge { common }, &entries).unwrap();
+        let common = store.common_write(&other.primary.store.snapshot_header());
+        let (write, losers) = store.plan_merge(common.as_ref(), &entries).unwrap();
         side.primary.apply(&rescue(&losers));
         side.primary.apply(&[write]);
         side
@@ -226,47 +232,53 @@ fn a_side_that_continues_the_old_epoch_is_merged() {
     assert_eq!(healed.merged(), "a b x@2 y@3");
 }
 
-// Catches: a new rule or new bytes while an old node takes part; a silent loss then.
-#[test]
-fn with_an_old_node_the_loser_is_discarded_and_counted() {
-    let (mut many, mut few) = sides(10);
-    many.append(1, 1, "a b");
-    few.append(2, 1, "x");
-    let healed = Side { keeps_both: false, ..many.heal(&few) };
-    let (mut idle, mut busy) = (healed.clone(), healed);
-    busy.append(1, 2, "c");
-    assert_eq!([idle.merged(), busy.merged()], ["shared x", "shared x c"]);
-    assert_eq!([idle.tally, busy.tally], [Tally { reappended: 0, lost: 2 }; 2]);
-}
-
-// Catches: doubling an append in flight, or a repeated key, whose losing copy was written beside an old node.
+// Catches: doubling an append in flight, or a repeated key, whose losing copy is stored without a provenance.
 #[test]
 fn a_message_without_an_provenance_is_recognized_by_its_payload() {
     for winner_has_provenances in [true, false] {
         let (mut many, mut few) = sides(10);
-        (many.keeps_both, few.keeps_both) = (winner_has_provenances, false);
+        many.has_first_layout = !winner_has_provenances;
+        few.has_first_layout = true;
         few.append(1, 1, "retried");
         few.append(2, 1, "k:once x x");
-        few.keeps_both = true;
+        few.has_first_layout = false;
         few.append(2, 2, "a");
         many.append(1, 1, "retried");
         many.append(1, 2, "a k:once");
-        let mut healed = Side { keeps_both: true, ..many.heal(&few) };
+        let mut healed = Side { has_first_layout: false, ..many.heal(&few) };
         assert_eq!(healed.merged(), "shared retried a k:once x@4 x@5 a@6");
         assert_eq!(healed.tally, Tally { reappended: 3, lost: 2 });
     }
 }
 
-// Catches: doubling a message that was written beside an old node, if its key or its append is repeated after it has
+// Catches: doubling a retry without a provenance, once the records of its key have expired.
+#[test]
+#[cfg(feature = "testing")]
+fn only_its_payload_identifies_an_old_retry_without_a_provenance() {
+    let (mut many, mut few) = sides(10);
+    many.append(1, 1, "k:retried");
+    few.has_first_layout = true;
+    few.append(2, 1, "k:retried");
+    few.has_first_layout = false;
+    few.append(2, 2, "x");
+    many.wait(HOUR / 10);
+    few.wait(HOUR / 10);
+    let mut healed = many.heal(&few);
+    let mut broken = Side { rules: MergeRules::broken(MergeMutation::IgnorePayloads), ..healed.clone() };
+    assert_eq!(healed.merged(), "shared k:retried x@3");
+    assert_eq!(broken.merged(), "shared k:retried k:retried@2 x@3");
+}
+
+// Catches: doubling a message that is stored without a provenance, if its key or its append is repeated after it has
 // moved.
 #[test]
 fn a_retry_finds_a_moved_message_that_had_no_provenance() {
     let (mut many, mut few) = sides(10);
     many.append(1, 1, "a");
-    few.keeps_both = false;
+    few.has_first_layout = true;
     few.append(2, 1, "k:once");
     few.append(2, 2, "x k:once y");
-    few.keeps_both = true;
+    few.has_first_layout = false;
     few.append(4, 1, "z");
     let mut healed = many.heal(&few);
     let merged = healed.merged();
@@ -278,7 +290,7 @@ fn a_retry_finds_a_moved_message_that_had_no_provenance() {
     }
 }
 
-/// A change here breaks rolling upgrades. Each encoding starts with that of release 0.1.1.
+/// A change here breaks rolling upgrades. Each encoding starts with the layout that release 0.1.1 has stored.
 #[test]
 fn golden_bytes_of_the_extensions() {
     fn check<T: Serialize + DeserializeOwned>(value: T, released: &[u8], added: &[u8]) {
@@ -316,17 +328,8 @@ fn golden_bytes_of_the_extensions() {
 #[test]
 fn a_retry_after_a_trim_is_appended_unless_its_first_attempt_was_committed() {
     // The first attempt continues an epoch or opens one. The retry repeats the append, or only its key.
-    for (keeps_both, opens_epoch, retry_number) in [
-        (true, false, 1),
-        (true, false, 2),
-        (true, true, 1),
-        (true, true, 2),
-        (false, false, 1),
-        (false, false, 2),
-        (false, true, 1),
-        (false, true, 2),
-    ] {
-        let mut backup = Side { keeps_both, ..Side::new(2) };
+    for (opens_epoch, retry_number) in [(false, 1), (false, 2), (true, 1), (true, 2)] {
+        let mut backup = Side::new(2);
         if opens_epoch {
             backup.primary.next_epoch();
         }
@@ -343,7 +346,7 @@ fn a_retry_after_a_trim_is_appended_unless_its_first_attempt_was_committed() {
             }
             successor.append(1, retry_number, "k:first");
             let is_appended = successor.merged().ends_with("k:first");
-            assert_ne!(is_appended, is_committed, "{keeps_both}, {opens_epoch}, {retry_number}");
+            assert_ne!(is_appended, is_committed, "{opens_epoch}, {retry_number}");
         }
     }
 }
@@ -353,7 +356,7 @@ fn a_retry_after_a_trim_is_appended_unless_its_first_attempt_was_committed() {
 fn a_retry_that_cannot_be_checked_has_an_unknown_outcome() {
     let mut primary = Primary::new(2);
     primary.append(1);
-    let mut side = Side { primary, keeps_both: false, ..Side::new(2) };
+    let mut side = Side { primary, ..Side::new(2) };
     for number in 1..=2 * MAX_SEGMENTS as u64 {
         side.primary.next_epoch();
         side.append(2, number, "later");
