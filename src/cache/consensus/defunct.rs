@@ -259,8 +259,8 @@ impl Consensus {
 
 // Inputs.
 impl Consensus {
-    /// Sets the peers that are known to have ended. `None` keeps any group from being replaced. It takes effect with the
-    /// next input.
+    /// Sets the peers that are known to have ended. `None` keeps any group from being replaced. It takes effect with
+    /// the next input.
     pub(crate) fn set_ended(&mut self, ended: Option<VecSet<Peer>>) {
         self.evidence.ended = ended;
     }

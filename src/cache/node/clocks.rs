@@ -190,8 +190,8 @@ impl Clocks {
         self.by_peer.remove(peer);
     }
 
-    /// Translates the deadlines of the message at the end of `outputs` to its receiver's clock. Takes the message out of
-    /// `outputs` if it must wait for a clock reading.
+    /// Translates the deadlines of the message at the end of `outputs` to its receiver's clock. Takes the message out
+    /// of `outputs` if it must wait for a clock reading.
     pub(super) fn adapt_last_message(&mut self, outputs: &mut VecDeque<Output>, now: Duration) {
         let Some(Output::Send { to, message, .. }) = outputs.back_mut() else { return };
         let mut first_deadline = None;

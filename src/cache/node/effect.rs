@@ -45,7 +45,8 @@ impl Shard {
     }
 }
 
-/// An action for the driver, other than sending a message. Effects must be executed in the order in which they are polled.
+/// An action for the driver, other than sending a message. Effects must be executed in the order in which they are
+/// polled.
 #[derive(Clone, Debug, PartialEq)]
 pub enum CacheEffect {
     /// An operation has finished. Emitted exactly once for each operation that was not cancelled.

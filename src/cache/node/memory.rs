@@ -584,7 +584,7 @@ mod tests {
     #[test]
     fn an_answer_of_zero_bytes_withdraws_the_request() {
         let [primary, mut backup] = owners("c");
-        backup.evict(0.5, 0, NOW);
+        backup.evict(0.9, 0, NOW);
         assert!(backup.memory.accounts[0].requested.is_some());
         let answer = Evict { partition: PartitionId::new(0), bytes: 0 };
         backup.receive(primary.me(), Message::Evict(answer), NOW);

@@ -83,7 +83,7 @@ mod tests {
         peers
     }
 
-    // Catches: refusing a 0.1.5 shard for its first greeting, or taking the announcement of a drain for a second answer.
+    // Catches: refusing a 0.1.5 shard for its first greeting, or taking the announcement of a drain for an answer.
     #[test]
     fn a_peer_participates_once_it_has_adopted_the_marker() {
         let mut peers = greeted_after([unmarked(false, false), unmarked(true, false), unmarked(true, true)]);

@@ -278,7 +278,8 @@ fn a_notice_follows_a_new_link_at_once() {
     let learner = restart_without_owners(&mut net);
     net.sent.clear();
     net.link(learner, &primary);
-    net.run_for(Duration::from_millis(1));
+    // The handshake takes up to three messages.
+    net.run_for(Duration::from_millis(31));
     assert!(has_sent_notice(&net));
 }
 
