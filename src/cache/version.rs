@@ -8,7 +8,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::term::Sink;
 use crate::types::Peer;
 
 /// A period in which one primary orders the writes of a partition.
@@ -62,7 +61,8 @@ impl Version {
     }
 
     /// Appends this version to the bytes that are hashed for a record in the digest of a store's contents.
-    pub(super) fn write(&self, out: &mut impl Sink) {
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn write(&self, out: &mut impl super::term::Sink) {
         out.put(&self.epoch.counter.to_le_bytes());
         out.put(&self.epoch.primary.incarnation.get().to_le_bytes());
         out.put(&self.seq.to_le_bytes());

@@ -77,6 +77,7 @@ mod tests {
 
     use super::*;
     use crate::config::Config;
+    use crate::driver::introduction::Introduction;
     use crate::node::message::{DataKind, Message};
     use crate::transport::Lane;
     use crate::transport::memory::Network;
@@ -105,7 +106,7 @@ mod tests {
         let transport = Arc::new(Network::new().node("a"));
         let driver = Driver::start("s".into(), Config::default(), transport, Vec::new()).await.unwrap();
         let peer = Peer::new(NodeId::new("b").unwrap(), Incarnation::MIN);
-        driver.peer_up(peer.clone());
+        driver.peer_up(&peer, Introduction::default());
         (driver, peer)
     }
 
@@ -149,7 +150,7 @@ mod tests {
         let (driver, peer) = with_a_peer().await;
         driver.frames(&peer, chunks(20));
         driver.peer_down(&peer);
-        driver.peer_up(peer);
+        driver.peer_up(&peer, Introduction::default());
         assert_eq!(rows(&driver).await.last(), Some(&0));
     }
 }

@@ -65,8 +65,6 @@ mod term;
 #[cfg(test)]
 mod tests;
 mod voters;
-#[cfg(feature = "cache")]
-mod voting;
 
 use std::time::Duration;
 
@@ -85,8 +83,6 @@ pub(crate) use rules::{VoteMutation, VoteRules};
 use statements::Statements;
 pub(crate) use term::Term;
 pub(crate) use voters::{Shortfall, Voters};
-#[cfg(feature = "cache")]
-pub(crate) use voting::Voting;
 
 /// The number of most recently ended nodes that every `Departures` message names.
 const ALWAYS_NAMED_ENDED: usize = 64;

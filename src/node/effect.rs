@@ -70,6 +70,7 @@ pub enum Effect {
     /// Capacity may have been freed: retry the broadcasts that were refused as busy.
     Room,
     /// An event to pass on to observers.
+    #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "exported by `testing`"))]
     Event(NodeEvent),
 }
 

@@ -268,7 +268,7 @@ async fn the_neighbours_of_an_unknown_cache_message_are_handled() {
     let mut answered = Vec::new();
     for frame in b.sent.lock().iter().filter(|frame| frame.head == head[..]) {
         let body = match frame.body.split_first() {
-            Some((255, block)) => lz4_flex::decompress_size_prepended(block).unwrap(),
+            Some((255, block)) => lz4_flex::block::decompress_size_prepended(block).unwrap(),
             _ => frame.body.to_vec(),
         };
         let mut rest = &body[..];

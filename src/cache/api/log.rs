@@ -19,7 +19,6 @@ use crate::cache::operation::log::{
 };
 use crate::cache::operation::{Options, Outcome, ReadCommand, Reply, WriteCommand};
 use crate::cache::{CacheError, PartitionId, Version};
-use crate::types::Peer;
 
 impl Cache {
     /// Runs a command on a log, and decodes its result.
@@ -82,11 +81,6 @@ impl Cache {
             Outcome::Bindings(rows) if !rows.is_empty() => Ok(Some(listing.handle_page(rows))),
             _ => Err(self.unexpected_response()),
         }
-    }
-
-    /// Returns the nodes that have the cache open and do not support edits. There are none.
-    pub(crate) fn lacking_edits(&self, _: PartitionId) -> Vec<Peer> {
-        Vec::new()
     }
 
     /// Returns the payloads of `log` that this node stores as an owner.

@@ -27,7 +27,7 @@ pub(super) const MAX_CHANGES: usize = 64;
 
 /// Identifies a Raft group by the attempt that founded it. Ordered by attempt, then by founder.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct GroupId {
+pub(crate) struct GroupId {
     /// The attempt's number, higher than any that the founder had promised or been refused for.
     pub attempt: u64,
     /// The member that made the attempt.
@@ -42,7 +42,7 @@ impl GroupId {
 
 /// A message of the founding protocol or of Raft, between the nodes that have a cache open.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum ConsensusMessage {
+pub(crate) enum ConsensusMessage {
     /// Asks the receiver to join a group that the sender wants to found.
     Found {
         /// The proposed group. Its founder is the sender.
@@ -95,7 +95,7 @@ impl ConsensusMessage {
 
 /// The wire form of a Raft library message, reduced to the fields in use.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct RaftMessage {
+pub(crate) struct RaftMessage {
     kind: Kind,
     term: u64,
     log_term: u64,

@@ -121,12 +121,14 @@ use defunct::Evidence;
 use group::{Group, Progress};
 pub(crate) use hold::Hold;
 pub(crate) use lease::Leases;
-pub use message::{ConsensusMessage, GroupId, RaftMessage};
+pub(crate) use message::{ConsensusMessage, GroupId, RaftMessage};
 use recovery::Recovery;
-pub use replication::CopyMessage;
+pub(crate) use replication::CopyMessage;
 pub(crate) use replication::{SearchMessage, StrongContext, StrongReplica};
 pub(crate) use restarts::RestartNotices;
-pub use state::{Change, Decided, Member, Role};
+#[cfg(test)]
+pub(crate) use state::Role;
+pub(crate) use state::{Change, Decided, Member};
 use withdrawals::Withdrawals;
 
 /// The interval of the Raft library's logical clock.
@@ -146,7 +148,7 @@ fn raft_id(member: &Member) -> u64 {
 
 /// An action for the caller of [`Consensus`] to execute.
 #[derive(Clone, Debug, PartialEq)]
-pub enum ConsensusEffect {
+pub(crate) enum ConsensusEffect {
     /// Send a message. Messages to one peer must stay in order.
     Send {
         /// The recipient.
@@ -185,7 +187,7 @@ struct Founding {
 /// One node's member of a cache's Raft group; see the [module](self). Methods are grouped: getters, inputs,
 /// commands, outputs.
 #[derive(Debug)]
-pub struct Consensus {
+pub(crate) struct Consensus {
     me: Member,
     /// The number of nodes needed to found a group.
     expected: usize,
@@ -219,7 +221,7 @@ pub struct Consensus {
 impl Consensus {
     /// Creates a member that knows no group. Founding one takes `expected` nodes. The group has
     /// `2 * replicas - 1` voters, or `expected` if that is fewer. `seed` determines the election timeouts.
-    pub fn new(me: Member, expected: usize, replicas: usize, seed: u64, now: Duration) -> Self {
+    pub(crate) fn new(me: Member, expected: usize, replicas: usize, seed: u64, now: Duration) -> Self {
         let members = VecSet::from([me.clone()]);
         Self {
             me,
@@ -252,25 +254,25 @@ impl Consensus {
     }
 
     /// Returns the partition's latest config as applied on this node, which may lag behind the leader.
-    pub fn config(&self, partition: PartitionId) -> Option<&Decided> {
+    pub(crate) fn config(&self, partition: PartitionId) -> Option<&Decided> {
         self.active()?.state().configs.get(&partition)
     }
 
     /// Returns the configs of all partitions as applied on this node.
-    pub fn configs(&self) -> impl Iterator<Item = (PartitionId, &Decided)> {
+    pub(crate) fn configs(&self) -> impl Iterator<Item = (PartitionId, &Decided)> {
         let configs = self.active().into_iter().flat_map(|group| &group.state().configs);
         configs.map(|(id, config)| (*id, config))
     }
 
     /// Returns the index of the last Raft entry applied here, or 0 without an active group. It never
     /// decreases within one group.
-    pub fn heard(&self) -> u64 {
+    pub(crate) fn heard(&self) -> u64 {
         self.active().map_or(0, Group::applied)
     }
 
     /// Returns true if the group is established and has a known leader, so that a proposal may be decided
     /// soon.
-    pub fn can_decide(&self) -> bool {
+    pub(crate) fn can_decide(&self) -> bool {
         if self.rules.breaks(Mutation::DecideAlone) {
             return self.is_viable() && self.active().is_some();
         }
@@ -288,17 +290,19 @@ impl Consensus {
     }
 
     /// Returns true if this node knows its group to be established.
-    pub fn is_established(&self) -> bool {
+    pub(crate) fn is_established(&self) -> bool {
         self.group.as_ref().is_some_and(|group| group.state().established)
     }
 
     /// Returns true if this node is the Raft leader.
-    pub fn is_leader(&self) -> bool {
+    #[cfg(test)]
+    pub(crate) fn is_leader(&self) -> bool {
         self.active().is_some_and(Group::is_leader)
     }
 
     /// Returns the active group's ID and this node's Raft term.
-    pub fn group(&self) -> Option<(&GroupId, u64)> {
+    #[cfg(test)]
+    pub(crate) fn group(&self) -> Option<(&GroupId, u64)> {
         self.active().map(|group| (&group.id, group.term()))
     }
 
@@ -343,7 +347,7 @@ impl Consensus {
 
     /// Returns `(got, need)` for a `NoQuorum` error: the voters in the view, and the size of a majority.
     /// While no voters are known, returns the members in the view and the number needed to found a group.
-    pub fn quorum(&self) -> (usize, usize) {
+    pub(crate) fn quorum(&self) -> (usize, usize) {
         let voters = self.voters();
         if voters.is_empty() {
             return (self.members.len(), self.expected);
@@ -355,7 +359,7 @@ impl Consensus {
     /// Returns true if the group can decide and is as fault-tolerant as the view allows: it has all the
     /// voters it can have, they are spread over the zones, and none is being replaced. A replacement adds a voter
     /// before it removes the lost one, which raises the majority in the meantime.
-    pub fn is_whole(&self) -> bool {
+    pub(crate) fn is_whole(&self) -> bool {
         if !self.can_decide() {
             return false;
         }
@@ -375,12 +379,12 @@ impl Consensus {
     }
 
     /// Returns this node's undecided proposal for the partition.
-    pub fn wish(&self, partition: PartitionId) -> Option<&Change> {
+    pub(crate) fn wish(&self, partition: PartitionId) -> Option<&Change> {
         self.proposals.get(&partition).map(|proposal| &proposal.change)
     }
 
     /// Returns all of this node's undecided proposals.
-    pub fn wishes(&self) -> impl Iterator<Item = &Change> {
+    pub(crate) fn wishes(&self) -> impl Iterator<Item = &Change> {
         self.proposals.values().map(|proposal| &proposal.change)
     }
 
@@ -391,7 +395,7 @@ impl Consensus {
 
     /// Returns the number of queued effects, proposals, log entries, configs and remembered senders, for
     /// checking that memory stays bounded.
-    pub fn footprint(&self) -> usize {
+    pub(crate) fn footprint(&self) -> usize {
         self.effects.len() + self.undecided().count() + self.group.as_ref().map_or(0, Group::footprint)
     }
 
@@ -414,7 +418,7 @@ impl Consensus {
 impl Consensus {
     /// Handles a membership change. `complete` is true if discovery has settled, every node in the view has
     /// announced whether it participates, and no other is about to join.
-    pub fn handle_members(&mut self, members: &BTreeSet<Member>, complete: bool, now: Duration) {
+    pub(crate) fn handle_members(&mut self, members: &BTreeSet<Member>, complete: bool, now: Duration) {
         self.members = members.iter().cloned().collect();
         self.members.insert(self.me.clone());
         self.complete = complete;
@@ -434,7 +438,7 @@ impl Consensus {
     }
 
     /// Handles a link that came up, by resending `Found` messages and undecided proposals.
-    pub fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {
+    pub(crate) fn handle_peer_up(&mut self, peer: &Peer, now: Duration) {
         self.evidence.handle_link_change(peer);
         if let Some(founding) = &mut self.founding {
             founding.retry_at = now;
@@ -446,7 +450,7 @@ impl Consensus {
     }
 
     /// Handles a link that went down. A leader treats its messages in flight to `peer` as lost.
-    pub fn handle_peer_down(&mut self, peer: &Peer, now: Duration) {
+    pub(crate) fn handle_peer_down(&mut self, peer: &Peer, now: Duration) {
         self.evidence.handle_link_change(peer);
         if let Some(group) = &mut self.group {
             group.report_link_down(peer);
@@ -455,7 +459,7 @@ impl Consensus {
     }
 
     /// Handles a message. An invalid one is ignored.
-    pub fn handle_message(&mut self, from: &Peer, message: ConsensusMessage, now: Duration) {
+    pub(crate) fn handle_message(&mut self, from: &Peer, message: ConsensusMessage, now: Duration) {
         if !message.is_sound() {
             return;
         }
@@ -482,7 +486,7 @@ impl Consensus {
     }
 
     /// Ticks the Raft clock and retransmits, as far as either is due at `now`.
-    pub fn handle_timeout(&mut self, now: Duration) {
+    pub(crate) fn handle_timeout(&mut self, now: Duration) {
         if now >= self.next_tick {
             self.next_tick = now + TICK;
             if self.active().is_some()
@@ -692,13 +696,13 @@ impl Consensus {
     /// The proposal is resubmitted until it is [withdrawn](Self::withdraw) or the partition's epoch differs
     /// from `change.expect`, whether through this proposal or another node's. A submitted proposal cannot be
     /// recalled: it may be decided even after it was replaced or withdrawn.
-    pub fn propose(&mut self, change: Change, now: Duration) {
+    pub(crate) fn propose(&mut self, change: Change, now: Duration) {
         self.proposals.insert(change.partition, Proposal { change, retry_at: now });
         self.drive(now);
     }
 
     /// Stops resubmitting `change`. It may still be decided.
-    pub fn withdraw(&mut self, change: &Change) {
+    pub(crate) fn withdraw(&mut self, change: &Change) {
         if self.wish(change.partition) == Some(change) {
             self.proposals.remove(&change.partition);
             self.withdrawals.record(change);
@@ -709,12 +713,12 @@ impl Consensus {
 // Outputs.
 impl Consensus {
     /// Returns the next effect. Call it after every input until it returns `None`.
-    pub fn poll_effect(&mut self) -> Option<ConsensusEffect> {
+    pub(crate) fn poll_effect(&mut self) -> Option<ConsensusEffect> {
         self.effects.pop_front()
     }
 
     /// Returns when to call [`Consensus::handle_timeout`] next.
-    pub fn poll_timeout(&self) -> Option<Duration> {
+    pub(crate) fn poll_timeout(&self) -> Option<Duration> {
         let tick = self.active().map(|_| self.next_tick);
         let founding = self.founding.as_ref().map(|founding| founding.retry_at);
         tick.into_iter().chain(founding).min()

@@ -16,7 +16,7 @@ use crate::types::{Peer, VecMap};
 /// A member of a Raft group: one opening of the cache on one incarnation of a node. A cache that is closed
 /// and reopened has lost its log and its vote, as after a restart, so it is a new member.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct Member {
+pub(crate) struct Member {
     /// The node and its incarnation.
     pub peer: Peer,
     /// Distinguishes the openings of the cache within that incarnation.
@@ -29,7 +29,7 @@ pub(super) const MAX_OWNERS: usize = 64;
 
 /// A partition's config, as decided by the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Decided {
+pub(crate) struct Decided {
     /// The epoch and its primary. The counter increases by one with each config of the partition, so it
     /// identifies the config.
     pub epoch: Epoch,
@@ -41,7 +41,7 @@ pub struct Decided {
 
 impl Decided {
     /// Returns true if `peer` is an owner.
-    pub fn has(&self, peer: &Peer) -> bool {
+    pub(crate) fn has(&self, peer: &Peer) -> bool {
         self.owners.contains(peer)
     }
 
@@ -58,7 +58,7 @@ impl Decided {
 
 /// A proposal to replace a partition's config. It takes effect only if the current epoch is still `expect`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub(crate) struct Change {
     /// The partition to reconfigure.
     pub partition: PartitionId,
     /// The epoch that must be current; `None` if the partition must not exist yet.
@@ -105,7 +105,7 @@ impl Change {
 
 /// A member's role in the Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Role {
+pub(crate) enum Role {
     /// Votes in elections and counts towards the commit majority.
     Voter,
     /// Receives the log but does not vote.

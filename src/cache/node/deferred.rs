@@ -41,6 +41,7 @@ pub(super) struct Deferred {
 }
 
 impl Deferred {
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn len(&self) -> usize {
         self.by_partition.values().map(Vec::len).sum()
     }

@@ -13,7 +13,7 @@ use crate::types::sort::sort;
 /// The subset of a cache's partitions that one [`CacheNode`](super::CacheNode) manages: those whose number
 /// modulo `of` equals `index`. All nodes must use the same number of shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Shard {
+pub(crate) struct Shard {
     /// The number of the shard, in the range `0..of`.
     pub index: u32,
     /// The total number of shards. 0 is treated as 1.
@@ -22,15 +22,11 @@ pub struct Shard {
 
 impl Shard {
     /// A single shard that contains every partition.
-    pub const ALL: Self = Self { index: 0, of: 1 };
-
-    /// Returns the shard that contains `partition`, out of `of` shards.
-    pub fn holding(partition: PartitionId, of: u32) -> Self {
-        Self { index: partition.get() % of.max(1), of }
-    }
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) const ALL: Self = Self { index: 0, of: 1 };
 
     /// Returns `true` if the shard contains `partition`.
-    pub fn holds(self, partition: PartitionId) -> bool {
+    pub(crate) fn holds(self, partition: PartitionId) -> bool {
         partition.get() % self.of.max(1) == self.index
     }
 
@@ -48,7 +44,7 @@ impl Shard {
 /// An action for the driver, other than sending a message. Effects must be executed in the order in which they are
 /// polled.
 #[derive(Clone, Debug, PartialEq)]
-pub enum CacheEffect {
+pub(crate) enum CacheEffect {
     /// An operation has finished. Emitted exactly once for each operation that was not cancelled.
     Done {
         /// The ticket with which the operation was started.

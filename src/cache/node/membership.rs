@@ -26,7 +26,7 @@ use crate::cache::replica::{
     Arrival, CacheSide, Config, Departed, EpochRank, Mutation, Participants, ReplicaMessage,
 };
 use crate::majority::{
-    Audience, Ballot, Departures, Fate, Mandate, Observation, Shortfall, Side, StableView, Voting,
+    Audience, Ballot, Departures, Fate, Mandate, Observation, Shortfall, Side, StableView,
 };
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
@@ -47,17 +47,6 @@ pub(super) fn hold_deadline(config: &CacheConfig, now: Duration) -> Duration {
 /// Returns the value for [`Ranks::lowest`].
 fn lowest_rank(replicas: &Replicas) -> EpochRank {
     replicas.iter().map(|replica| replica.effective_rank().unwrap_or_default()).min().unwrap_or_default()
-}
-
-/// Returns the way in which the participants take part in changing the voters.
-fn voting(settings: &Settings) -> Voting {
-    if settings.rules.breaks(Mutation::VoterDroppedAlone) {
-        return Voting::Silent;
-    }
-    if settings.rules.breaks(Mutation::VotersStandStill) {
-        return Voting::Nominations;
-    }
-    Voting::Ballots
 }
 
 /// The other parts of the shard, which [`Membership`] borrows for an input that may send messages.
@@ -345,22 +334,21 @@ impl Membership {
     }
 
     /// Records a peer's knowledge of departures and voters. Returns `false` if it is ignored.
-    pub(super) fn handle_departures(
+    pub(super) fn handle_ballot(
         &mut self,
         from: &Peer,
         departures: Departures,
-        ballot: Option<Ballot>,
+        ballot: Ballot,
         settings: &Settings,
         now: Duration,
     ) -> bool {
-        let is_later = ballot.as_ref().is_some_and(|ballot| self.stable.is_behind(ballot));
-        if is_later && settings.rules.breaks(Mutation::DroppedVoterCounted) {
+        if self.stable.is_behind(&ballot) && settings.rules.breaks(Mutation::DroppedVoterCounted) {
             return false;
         }
         if self.peers.opening_of(from).is_none() {
             return false;
         }
-        self.stable.handle_message(from, departures, ballot, now);
+        self.stable.handle_ballot(from, departures, ballot, now);
         true
     }
 
@@ -459,11 +447,12 @@ impl Membership {
         let settings = ctx.settings;
         let seen = Observation {
             view: self.peers.view().clone(),
-            members: live.iter().map(|peer| (peer.clone(), voting(settings))).collect(),
+            members: live.clone(),
             draining: self.peers.draining_participants(),
             is_agreed: is_confirmed && !self.scope_side.disputed,
             joined_in_dispute: self.scope_side.joined_in_dispute,
         };
+        self.stable.set_rules(settings.rules.of_vote());
         self.stable.handle_observation(seen, ctx.now);
         if settings.rules.breaks(Mutation::PromiseForgotten) {
             self.stable.forget_promises();
@@ -502,10 +491,6 @@ impl Membership {
             confirmed,
             continues_after_loss: settings.config.continues_after_loss() && has_reached_all,
             continues_on_drain: settings.config.continues_on_drain() && has_reached_all,
-            all_support_splits: true,
-            all_take_long_strides: true,
-            #[cfg(feature = "consensus")]
-            unsearchable: Vec::new(),
             departed: self.compute_departed(settings, now),
             side: self.compute_side(settings),
         }
@@ -591,28 +576,19 @@ impl Membership {
         if ctx.settings.rules.breaks(Mutation::GoodbyesWithheld) {
             departures.ended.clear();
         }
-        let reads_ballots = voting(ctx.settings) == Voting::Ballots;
-        if self.must_tell_configs(reads_ballots, &departures, ctx.settings) {
+        if self.must_tell_configs(ctx.settings) {
             self.tell_configs(to, ctx);
         }
-        if reads_ballots {
-            // The ballot has the voters.
-            departures.stable.clear();
-            let ballot = self.stable.ballot(ctx.now);
-            ctx.send(to, Message::Ballot(Box::new(BallotMessage { departures, ballot })));
-        } else if departures != Departures::default() {
-            ctx.send(to, Message::Departures(Box::new(departures)));
-        }
+        let ballot = self.stable.ballot(ctx.now);
+        ctx.send(to, Message::Ballot(Box::new(BallotMessage { departures, ballot })));
     }
 
     /// Returns `true` if a peer must hear of all configs before a message that may change its voters. A majority of the
     /// new voters may include none of the nodes that have adopted a config. A primary that cannot reach those nodes
     /// would then begin a later epoch than that config's.
-    fn must_tell_configs(&self, has_ballot: bool, departures: &Departures, settings: &Settings) -> bool {
-        if settings.config.require_majority {
-            return has_ballot || !departures.given_up.is_empty();
-        }
-        has_ballot && self.stable.is_any_unreached() && !settings.rules.breaks(Mutation::GrowthUntold)
+    fn must_tell_configs(&self, settings: &Settings) -> bool {
+        settings.config.require_majority
+            || (self.stable.is_any_unreached() && !settings.rules.breaks(Mutation::GrowthUntold))
     }
 
     /// Sends `peer` the configs that it may lack. With `require_majority`, this precedes every message that can

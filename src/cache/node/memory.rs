@@ -565,7 +565,7 @@ mod tests {
     /// The wire format. Changing it breaks compatibility between releases.
     #[test]
     fn golden_bytes_of_a_trim() {
-        let order = Order::Current { reserve_bits: 14 };
+        let order = Order { reserve_bits: 14 };
         let golden = [85, 3, 128, 224, 1, 100];
         let level = WireLevel::new(Level::ALL, order);
         assert_eq!((level.level(), level.order()), (Level::ALL, order));

@@ -15,7 +15,7 @@ use crate::types::Peer;
 
 /// A message between the corresponding shards of two nodes. Any message may arrive on any lane.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum CacheMessage {
+pub(crate) enum CacheMessage {
     /// Announces that the sender has the cache open.
     Hello {
         /// The options that must match on all nodes.
@@ -131,7 +131,7 @@ impl CacheMessage {
 
 /// The options that accompany a forwarded operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ForwardOptions {
+pub(crate) struct ForwardOptions {
     /// When a write is acknowledged.
     pub write_mode: WriteMode,
     /// Which replicas may answer a read.

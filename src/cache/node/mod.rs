@@ -77,7 +77,7 @@ use super::store::Store;
 use super::term::{EncodedTerm, Record};
 use super::version::Version;
 use crate::config::Zone;
-use crate::majority::{Audience, Ballot, Departures, Side};
+use crate::majority::{Audience, Side};
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
@@ -86,7 +86,7 @@ mod any_replica;
 mod briefings;
 mod calls;
 mod clocks;
-pub mod codec;
+pub(crate) mod codec;
 mod commands;
 mod deferred;
 mod effect;
@@ -95,7 +95,7 @@ mod foundings;
 mod loads;
 mod membership;
 mod memory;
-pub mod message;
+pub(crate) mod message;
 mod outbox;
 mod peers;
 mod placement;
@@ -107,7 +107,7 @@ mod settings;
 mod shared;
 mod status;
 #[cfg(feature = "consensus")]
-pub mod strong;
+pub(crate) mod strong;
 #[cfg_attr(not(feature = "consensus"), path = "strong_disabled.rs")]
 mod strong_dispatch;
 mod tagged;
@@ -117,10 +117,12 @@ mod told_configs;
 mod uses;
 mod waivers;
 
-pub use codec::CodecError;
-pub use effect::{CacheEffect, PartitionStatus, Readiness, Shard};
+pub(crate) use effect::{CacheEffect, Shard};
+pub use effect::{PartitionStatus, Readiness};
 pub(crate) use loads::LOAD_LEASE;
-pub use message::{CacheMessage, ForwardOptions};
+pub(crate) use message::CacheMessage;
+#[cfg(test)]
+pub(crate) use message::ForwardOptions;
 #[cfg(feature = "testing")]
 pub(crate) use peers::marked;
 pub(crate) use status::Availability;
@@ -144,7 +146,7 @@ use uses::UseReports;
 /// The methods are grouped into getters, inputs (`handle_*`), commands and outputs (`poll_*`). The reports
 /// of its state are in `status.rs`.
 #[derive(Debug)]
-pub struct CacheNode {
+pub(crate) struct CacheNode {
     shared: Shared,
     calls: Calls,
     server: Server,
@@ -162,7 +164,7 @@ impl CacheNode {
     /// `config` must be valid. `seed` determines the retry jitter; equal seeds and inputs produce equal runs.
     /// If the cache is reopened within one incarnation of the node, `now` must be later than at the previous
     /// opening, because it distinguishes the two.
-    pub fn new(me: Peer, config: Arc<CacheConfig>, shard: Shard, seed: u64, now: Duration) -> Self {
+    pub(crate) fn new(me: Peer, config: Arc<CacheConfig>, shard: Shard, seed: u64, now: Duration) -> Self {
         let shard = Shard { index: shard.index, of: shard.of.max(1) };
         let settings = Settings {
             me,
@@ -188,7 +190,7 @@ impl CacheNode {
     /// Sets the state transfer budget, which all shards of the cache on this node share, and the message size
     /// limit in bytes. Operations and responses above the limit fail with [`CacheError::TooLarge`].
     #[must_use]
-    pub fn within(mut self, budget: Budget, max_message: usize) -> Self {
+    pub(crate) fn within(mut self, budget: Budget, max_message: usize) -> Self {
         self.shared.settings.budget = budget;
         self.shared.settings.max_message = max_message;
         self
@@ -197,7 +199,7 @@ impl CacheNode {
     /// Sets the protocol rules, so that a mutation test can break one of them.
     #[cfg(feature = "testing")]
     #[must_use]
-    pub fn with_rules(mut self, rules: Rules) -> Self {
+    pub(crate) fn with_rules(mut self, rules: Rules) -> Self {
         self.shared.settings.rules = rules;
         self.strong(Duration::ZERO).handle_rules();
         self
@@ -205,28 +207,25 @@ impl CacheNode {
 
     /// Returns the session number that a [`CacheMessage::Replica`] from `peer` must carry to be accepted.
     #[cfg(feature = "testing")]
-    pub fn session(&self, peer: &Peer) -> Option<u32> {
+    pub(crate) fn session(&self, peer: &Peer) -> Option<u32> {
         self.shared.peers().session(peer)
     }
 
     /// Returns the identity of this node.
-    pub fn me(&self) -> &Peer {
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn me(&self) -> &Peer {
         &self.shared.settings.me
     }
 
     /// Returns the configuration of the cache.
-    pub fn config(&self) -> &Arc<CacheConfig> {
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn config(&self) -> &Arc<CacheConfig> {
         &self.shared.settings.config
-    }
-
-    /// Returns the set of partitions that this state machine manages.
-    pub fn shard(&self) -> Shard {
-        self.shared.settings.shard
     }
 
     /// Returns the local store of a partition and whether the replica is active, or `None` if this node holds
     /// no replica of it.
-    pub fn store(&self, partition: PartitionId) -> Option<(&Store, bool)> {
+    pub(crate) fn store(&self, partition: PartitionId) -> Option<(&Store, bool)> {
         let replica = self.shared.replicas.of(partition)?;
         if replica.state() == OwnerState::Absent {
             return None;
@@ -322,7 +321,8 @@ impl CacheNode {
     ///
     /// `settled` is `false` while a newly started node is still discovering its peers. Until then, the node
     /// does not start any partition empty.
-    pub fn handle_view(&mut self, members: &[Peer], settled: bool, now: Duration) {
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn handle_view(&mut self, members: &[Peer], settled: bool, now: Duration) {
         self.handle_view_and_side(members, settled, Side::default(), now);
     }
 
@@ -369,7 +369,7 @@ impl CacheNode {
     }
 
     /// Handles the link to `peer` going down. All messages in flight in either direction count as lost.
-    pub fn handle_peer_down(&mut self, peer: &Peer, now: Duration) {
+    pub(crate) fn handle_peer_down(&mut self, peer: &Peer, now: Duration) {
         if self.closed {
             return;
         }
@@ -395,10 +395,12 @@ impl CacheNode {
         }
         match message {
             Message::Base(message) => self.handle_base(from, message, now),
-            Message::Departures(departures) => self.handle_departures(from, *departures, None, now),
             Message::Ballot(body) => {
                 let BallotMessage { departures, ballot } = *body;
-                self.handle_departures(from, departures, Some(ballot), now);
+                if self.shared.membership.handle_ballot(from, departures, ballot, &self.shared.settings, now)
+                {
+                    self.shared.membership.refresh_soon(now);
+                }
             }
             #[cfg(feature = "consensus")]
             Message::Group(message) => {
@@ -525,27 +527,14 @@ impl CacheNode {
         StrongDispatch::new(&mut self.shared, now)
     }
 
-    /// Records a peer's report of the nodes that have left, and of its voters if `ballot` is set.
-    fn handle_departures(
-        &mut self,
-        from: &Peer,
-        departures: Departures,
-        ballot: Option<Ballot>,
-        now: Duration,
-    ) {
-        if self.shared.membership.handle_departures(from, departures, ballot, &self.shared.settings, now) {
-            self.shared.membership.refresh_soon(now);
-        }
-    }
-
     /// Handles a `Forward` that the driver dropped because the send queue to `to` was full.
-    pub fn not_sent(&mut self, to: &Peer, request: u64, now: Duration) {
+    pub(crate) fn not_sent(&mut self, to: &Peer, request: u64, now: Duration) {
         self.calls.not_sent(to, request, now, &mut self.shared);
         self.run_to_quiescence(now);
     }
 
     /// Handles the expiry of the deadline that [`CacheNode::poll_timeout`] returned.
-    pub fn handle_timeout(&mut self, now: Duration) {
+    pub(crate) fn handle_timeout(&mut self, now: Duration) {
         if self.closed {
             return;
         }
@@ -841,7 +830,7 @@ impl CacheNode {
 
     /// Cancels an operation, so that no `Done` follows. A write that has already started may still be
     /// applied.
-    pub fn cancel(&mut self, ticket: u64) {
+    pub(crate) fn cancel(&mut self, ticket: u64) {
         self.calls.abandon(ticket, &mut self.shared);
     }
 
@@ -894,7 +883,7 @@ impl CacheNode {
     /// # Errors
     /// Returns [`CacheError::NoQuorum`] if this is a `Strong` cache whose consensus group cannot currently
     /// decide. The request then has no effect.
-    pub fn accept_loss(&mut self, partition: PartitionId, now: Duration) -> Result<(), CacheError> {
+    pub(crate) fn accept_loss(&mut self, partition: PartitionId, now: Duration) -> Result<(), CacheError> {
         self.refresh_if_stale(now);
         let mut result = None;
         if !self.closed
@@ -916,7 +905,7 @@ impl CacheNode {
     }
 
     /// Starts handing over all partitions. The node keeps serving meanwhile; see [`CacheNode::is_drained`].
-    pub fn drain(&mut self, now: Duration) {
+    pub(crate) fn drain(&mut self, now: Duration) {
         let shared = &mut self.shared;
         if self.closed || shared.peers().has_begun_drain() {
             return;
@@ -932,7 +921,7 @@ impl CacheNode {
     /// inputs.
     ///
     /// Data that only this node holds is lost. Call [`CacheNode::drain`] first to keep it.
-    pub fn close(&mut self, now: Duration) {
+    pub(crate) fn close(&mut self, now: Duration) {
         if self.closed {
             return;
         }
@@ -957,7 +946,7 @@ impl CacheNode {
 impl CacheNode {
     /// Returns the time, measured from the node's start, at which to call [`CacheNode::handle_timeout`].
     /// Returns `None` if no timer is set.
-    pub fn poll_timeout(&self) -> Option<Duration> {
+    pub(crate) fn poll_timeout(&self) -> Option<Duration> {
         if self.closed {
             return None;
         }
@@ -983,6 +972,7 @@ impl CacheNode {
     }
 
     /// Returns the next output. Call it until it returns `None` after every input and command.
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         self.shared.outbox.pop()
     }

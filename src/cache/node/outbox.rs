@@ -113,6 +113,7 @@ impl Outbox {
         shrink_queue(&mut self.outputs);
     }
 
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn pop(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }

@@ -165,6 +165,7 @@ impl Replicas {
     }
 
     /// Returns the number of timers and of entries in the consensus state.
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn footprint(&self) -> usize {
         #[cfg(feature = "consensus")]
         if let Some(strong) = &self.strong {

@@ -58,11 +58,13 @@ pub(super) struct Server {
 
 impl Server {
     /// Returns the number of forwarded writes that are being executed.
+    #[cfg(test)]
     pub(super) fn executing(&self) -> usize {
         self.forwarded_writes.len()
     }
 
     /// Returns the number of entries in all tables.
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn footprint(&self) -> usize {
         let remembered: usize = self.reply_caches.values().map(ReplyCache::len).sum();
         self.forwarded_writes.len() + remembered + self.deferred.len()

@@ -251,8 +251,6 @@ impl Shared {
         let mut wanted = self.replicas.wanted_at(index).iter();
         let has_streams =
             participants.complete && wanted.all(|peer| *peer == self.settings.me || self.peers().is_up(peer));
-        log.keeps_both = true;
-        log.knows_edits = true;
         if !has_streams || replica.awaits_position() || replica.is_merging() {
             return Err(CacheError::NotActive { partition: self.replicas.partition_at(index) });
         }

@@ -39,7 +39,7 @@ pub(crate) struct ParticipantSummary {
 
 impl CacheNode {
     /// Returns this node's view of a partition. A partition of another shard is reported as `Absent`.
-    pub fn status(&self, partition: PartitionId) -> PartitionStatus {
+    pub(crate) fn status(&self, partition: PartitionId) -> PartitionStatus {
         let replica = self.shared.replicas.of(partition);
         let known = replica.and_then(Replica::config);
         let state = replica.map_or(OwnerState::Absent, Replica::state);
@@ -63,7 +63,8 @@ impl CacheNode {
 
     /// Reports whether every partition has a primary and its full number of owners. Visits every partition of
     /// the shard.
-    pub fn readiness(&self) -> Readiness {
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn readiness(&self) -> Readiness {
         self.readiness_without(&[])
     }
 
@@ -72,7 +73,7 @@ impl CacheNode {
     ///
     /// Suspicion affects only this report. Requests to those peers wait until the peers respond or leave the
     /// view.
-    pub fn readiness_without(&self, suspect: &[Peer]) -> Readiness {
+    pub(crate) fn readiness_without(&self, suspect: &[Peer]) -> Readiness {
         let mut readiness = Readiness {
             unknown: self.shared.peers().unknown().cloned().collect(),
             differs: self.shared.peers().differing().cloned().collect(),
@@ -245,7 +246,7 @@ impl CacheNode {
     ///
     /// A node that holds records but has no peer to take them is not drained. The caller decides how long to
     /// wait for one. In a `Strong` cache, the drain also waits while the consensus group needs the node.
-    pub fn is_drained(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         let taker = self.has_taker();
         #[cfg(feature = "consensus")]
         if self.shared.peers().has_begun_drain()
@@ -278,7 +279,7 @@ impl CacheNode {
 
     /// Returns `true` if this node is draining and holds records that no peer can take: every member of the
     /// view has announced its status, and all participants are draining.
-    pub fn has_no_taker(&self) -> bool {
+    pub(crate) fn has_no_taker(&self) -> bool {
         let keeps = |replica: &Replica| replica.state() != OwnerState::Absent && !replica.store().is_empty();
         let no_peers =
             self.shared.peers().has_begun_drain() && self.shared.participants().complete && !self.has_taker();
@@ -402,13 +403,15 @@ impl CacheNode {
 
     /// Returns the number of this node's operations in flight, and the number of forwarded writes being
     /// executed.
-    pub fn in_flight(&self) -> (usize, usize) {
+    #[cfg(test)]
+    pub(crate) fn in_flight(&self) -> (usize, usize) {
         (self.calls.len(), self.server.executing())
     }
 
     /// Returns the total number of entries in the shard's queues and tables, excluding the replicas. Tests
     /// use it to detect unbounded growth.
-    pub fn footprint(&self) -> usize {
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn footprint(&self) -> usize {
         let operations = self.calls.footprint() + self.server.footprint();
         operations + self.shared.outbox.len() + self.shared.replicas.footprint() + self.shared.peers().len()
     }
@@ -418,7 +421,7 @@ impl CacheNode {
     ///
     /// # Errors
     /// Returns a description of the first violated invariant.
-    pub fn check_invariants(&self) -> Result<(), String> {
+    pub(crate) fn check_invariants(&self) -> Result<(), String> {
         if self.closed {
             return Ok(());
         }

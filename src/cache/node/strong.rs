@@ -37,7 +37,7 @@ pub(crate) type Inheritance = Vec<(PartitionId, Decided)>;
 
 /// A message between the shards of a `Strong` cache.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum StrongMessage {
+pub(crate) enum StrongMessage {
     /// A message of the consensus group, about its membership or its log.
     Consensus(ConsensusMessage),
     /// A lease request from a primary, or from a node that has proposed a configuration.

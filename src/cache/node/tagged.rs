@@ -1,7 +1,7 @@
 //! All messages between shards, and the outputs that carry them.
 //!
 //! A [`CacheMessage`] begins with a tag from 0 to 8 or from 64 to 67. Any other [`Message`] is one tag byte followed by
-//! its postcard encoding. Never reuse a tag.
+//! its postcard encoding. Never reuse a tag, nor the retired 68.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,6 @@ use super::message::CacheMessage;
 use super::strong::GroupMessage;
 use super::told_configs::ConfigDigest;
 use super::uses::Uses;
-use crate::cache::operation::{Command, ReadCommand, ReadOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::ReplicaMessage;
 use crate::cache::store::PurgedKeys;
@@ -26,7 +25,6 @@ use crate::majority::{Ballot, Departures};
 use crate::transport::Lane;
 use crate::types::Peer;
 
-const DEPARTURES: u8 = 68;
 const BALLOT: u8 = 77;
 const PURGED: u8 = 79;
 
@@ -53,8 +51,6 @@ pub(crate) struct PurgedMessage {
 pub(crate) enum Message {
     /// A message of the handshake, of replication or of a basic operation.
     Base(CacheMessage),
-    /// The sender's knowledge of former participants.
-    Departures(Box<Departures>),
     Ballot(Box<BallotMessage>),
     Briefing(Box<Briefing>),
     Founding(Box<Founding>),
@@ -82,7 +78,6 @@ impl Message {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
         match self {
             Message::Base(message) => codec::encode(message, out),
-            Message::Departures(departures) => codec::write_tagged(DEPARTURES, departures, out),
             Message::Ballot(ballot) => codec::write_tagged(BALLOT, ballot, out),
             #[cfg(feature = "consensus")]
             Message::Group(message) => message.encode(out),
@@ -135,15 +130,15 @@ impl Message {
             }
             Some((&PURGED, rest)) => codec::read(rest).map(|(body, rest)| (Message::Purged(body), rest)),
             Some((&BALLOT, rest)) => codec::read(rest).map(|(body, rest)| (Message::Ballot(body), rest)),
-            Some((&DEPARTURES, rest)) => {
-                codec::read(rest).map(|(body, rest)| (Message::Departures(body), rest))
-            }
             _ => codec::read(bytes).map(|(message, rest)| (Message::Base(message), rest)),
         }
     }
 
     /// Returns the [`CacheMessage`] that has the same encoding, if there is one.
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn into_base(self) -> Option<CacheMessage> {
+        use crate::cache::operation::{Command, ReadCommand, ReadOp};
+
         let message = match self {
             Message::Command(mut forward) => {
                 let Command::Read(ReadCommand::Lookup(key)) = &forward.command else { return None };
@@ -164,7 +159,7 @@ impl Message {
     pub(crate) fn payload_len(&self) -> usize {
         match self {
             Message::Base(message) => message.payload_len(),
-            Message::Departures(_) | Message::Ballot(_) | Message::Briefing(_) | Message::Founding(_) => 0,
+            Message::Ballot(_) | Message::Briefing(_) | Message::Founding(_) => 0,
             #[cfg(feature = "consensus")]
             Message::Group(_) => 0,
             Message::Command(forward) => forward.command.wire_len(),

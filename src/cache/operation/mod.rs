@@ -42,7 +42,7 @@ const ROW_OVERHEAD: usize = 4;
 
 /// A write to one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum WriteOp {
+pub(crate) enum WriteOp {
     /// Stores the records in order. Each record gets its own log entry and version.
     Put(Vec<Record>),
     /// Removes all records with these keys.
@@ -56,7 +56,7 @@ pub enum WriteOp {
 
 /// A read of one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReadOp {
+pub(crate) enum ReadOp {
     /// Returns the records of a key, in value order.
     Get(Term),
     /// Returns the values of the pattern's variables, one list per matching record.
@@ -67,7 +67,7 @@ pub enum ReadOp {
 
 /// A read or a write that addresses one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Operation {
+pub(crate) enum Operation {
     /// An operation that leaves the partition unchanged.
     Read(ReadOp),
     /// An operation that only the primary can execute.
@@ -76,6 +76,7 @@ pub enum Operation {
 
 /// The result of a successful operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported by `testing`"))]
 pub enum Outcome {
     /// The number of records stored.
     Written(u64),
@@ -91,7 +92,7 @@ pub enum Outcome {
 
 /// The modes and the deadline of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
+pub(crate) struct Options {
     /// When a write is acknowledged. Reads ignore it.
     pub write_mode: WriteMode,
     /// Which replica answers a read. Writes ignore it.
@@ -105,7 +106,8 @@ pub struct Options {
 
 impl Options {
     /// Returns the cache's configured modes, with a deadline of `operation_timeout` after `now`.
-    pub fn of(config: &CacheConfig, now: Duration) -> Self {
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn of(config: &CacheConfig, now: Duration) -> Self {
         Self {
             write_mode: config.write_mode,
             read_mode: config.read_mode,
@@ -117,7 +119,7 @@ impl Options {
 
 /// The response to a successful operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reply {
+pub(crate) struct Reply {
     /// The data read, or the number of records written or removed.
     pub outcome: Outcome,
     /// For a write, the version of its last log entry, which a session records. For a read, the last write

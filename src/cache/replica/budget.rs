@@ -19,7 +19,7 @@ const BURST: Duration = Duration::from_millis(100);
 /// The rate limiter for a cache's snapshots. It holds the time at which all reservations end. Clones share
 /// that state, so all shards of a cache on one node share one rate.
 #[derive(Clone, Debug, Default)]
-pub struct Budget(Arc<Mutex<Duration>>);
+pub(crate) struct Budget(Arc<Mutex<Duration>>);
 
 /// Returns how long `bytes` take to send at `rate` bytes per second.
 fn time_of(bytes: usize, rate: u64) -> Duration {

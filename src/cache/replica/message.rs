@@ -53,7 +53,7 @@ fn header_in_range(header: &SnapshotHeader) -> bool {
 
 /// The owners of a partition in one epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Config {
+pub(crate) struct Config {
     /// The epoch. Its primary is the first owner.
     pub epoch: Epoch,
     /// The last write before the epoch; `None` if there was none.
@@ -87,7 +87,7 @@ impl Config {
 
 /// A node's state, as reported to a candidate with its promise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub(crate) struct Report {
     /// True if the node has a complete replica.
     pub whole: bool,
     /// The last write that the replica has applied.
@@ -100,7 +100,7 @@ pub struct Report {
 
 /// A batch of versioned writes. One is stored inline: with many concurrent callers, most messages carry a
 /// single write.
-pub type Writes = SmallVec<[(Version, Write); 1]>;
+pub(crate) type Writes = SmallVec<[(Version, Write); 1]>;
 
 fn write_writes<S: Serializer>(writes: &Writes, serializer: S) -> Result<S::Ok, S::Error> {
     writes.as_slice().serialize(serializer)
@@ -114,7 +114,7 @@ fn read_writes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Writes, D::
 /// A message between two replicas of one partition. The [module documentation](crate::cache::replica)
 /// describes the protocol.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum ReplicaMessage {
+pub(crate) enum ReplicaMessage {
     /// Candidate to every member: requests a promise to accept nothing older than `attempt`.
     Inquire {
         /// The epoch that the candidate wants to begin.

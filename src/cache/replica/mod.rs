@@ -130,7 +130,7 @@ mod upkeep;
 mod waiters;
 mod zones;
 
-pub use budget::Budget;
+pub(crate) use budget::Budget;
 #[cfg(feature = "consensus")]
 pub(crate) use budget::PacedSnapshot;
 use candidacy::{Candidacy, Nomination};
@@ -143,13 +143,16 @@ use log::Log;
 #[cfg(feature = "consensus")]
 pub(crate) use log::{OVERHEAD_BYTES, write_len};
 use merge::OutgoingOffer;
-pub use message::{Config, ReplicaMessage, Report, Writes};
+#[cfg(test)]
+pub(crate) use message::Report;
+pub(crate) use message::{Config, ReplicaMessage, Writes};
 use outputs::Outputs;
 pub(crate) use participants::{Arrival, CacheSide, Departed, Overtaking, Participants};
 use primary::Leading;
 pub(crate) use quorum::contains;
 use quorum::is_prefix;
 pub(crate) use rank::EpochRank;
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported by `testing`"))]
 pub use rules::{Mutation, Rules};
 use split::Rivals;
 pub(crate) use split::check_majority;

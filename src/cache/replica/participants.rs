@@ -30,10 +30,6 @@ pub(crate) struct Participants {
     /// True if a partition whose missing owners have all ended continues once a remaining one drains. Waiting for an
     /// operator would then lose that replica too.
     pub(crate) continues_on_drain: bool,
-    pub(crate) all_support_splits: bool,
-    pub(crate) all_take_long_strides: bool,
-    #[cfg(feature = "consensus")]
-    pub(crate) unsearchable: Vec<Peer>,
     pub(crate) departed: Departed,
     pub(crate) side: CacheSide,
 }

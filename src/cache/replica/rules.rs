@@ -1,5 +1,7 @@
 //! The mutations of the cache protocol: deliberate bugs that the checkers must detect.
 
+#![cfg_attr(not(feature = "testing"), allow(dead_code, unreachable_pub, reason = "exported by `testing`"))]
+
 #[cfg(feature = "testing")]
 use crate::majority::VoteMutation;
 use crate::majority::VoteRules;

@@ -27,7 +27,7 @@ const ENTRY_OVERHEAD: usize = 300;
 
 /// The position of a replica, sent before the chunks of its snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotHeader {
+pub(crate) struct SnapshotHeader {
     /// The replica's epoch history.
     pub lineage: Lineage,
     /// The last applied write. Chunks that are read later may contain newer writes; the log after this
@@ -43,7 +43,7 @@ pub struct SnapshotHeader {
 
 /// A position in a snapshot: the key, record and version of the last entry already returned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cursor {
+pub(crate) struct Cursor {
     key: Term,
     record: Option<Record>,
     version: Option<Version>,
@@ -69,7 +69,7 @@ impl Cursor {
 
 /// One part of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Chunk {
+pub(crate) struct Chunk {
     /// The records and tombstones, in key order.
     pub entries: Vec<Entry>,
     /// The cursor for the next chunk, or `None` if this chunk is the last.
@@ -127,7 +127,7 @@ impl Store {
     // Snapshots.
 
     /// Returns the store's current position, with which a snapshot starts.
-    pub fn snapshot_header(&self) -> SnapshotHeader {
+    pub(crate) fn snapshot_header(&self) -> SnapshotHeader {
         SnapshotHeader {
             lineage: self.lineage().clone(),
             applied: self.applied().cloned(),
@@ -141,7 +141,7 @@ impl Store {
     ///
     /// A chunk holds about `max_bytes`; a larger entry forms a chunk of its own. The store may change between
     /// calls. Changes behind the cursor reach the receiver through the log after the header's `applied`.
-    pub fn chunk(&self, after: Option<&Cursor>, max_bytes: usize) -> Chunk {
+    pub(crate) fn chunk(&self, after: Option<&Cursor>, max_bytes: usize) -> Chunk {
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut last: Option<(&Slot, PositionInKey<'_>)> = None;
@@ -187,7 +187,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns [`CacheError::Term`] if the header's lineage is malformed or inconsistent with its `applied`.
-    pub fn from_header(config: &CacheConfig, header: SnapshotHeader) -> Result<Self, CacheError> {
+    pub(crate) fn from_header(config: &CacheConfig, header: SnapshotHeader) -> Result<Self, CacheError> {
         let Some(position) = LogPosition::checked(header.lineage, header.applied) else {
             return Err(TermError::malformed("inconsistent snapshot header").into());
         };
@@ -199,7 +199,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns [`CacheError::RecordTooShort`], and leaves the store unchanged, if a record has no key field.
-    pub fn install(&mut self, entries: &[Entry], now: Duration) -> Result<(), CacheError> {
+    pub(crate) fn install(&mut self, entries: &[Entry], now: Duration) -> Result<(), CacheError> {
         self.check_entries(entries)?;
         for entry in entries {
             self.absorb(entry, now);

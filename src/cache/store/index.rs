@@ -4,13 +4,11 @@
 //! its record. An ID is stable until [`Slots::compact`]. The hash index is never iterated in a way that affects
 //! a result.
 
-use std::sync::OnceLock;
-
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::slot::Slot;
-use crate::cache::term::{Record, ScratchBuffer, Term, compare_encoded};
+use crate::cache::term::{ScratchBuffer, Term, compare_encoded};
 use crate::cache::version::Version;
 
 /// The position of a slot in the slab.
@@ -23,9 +21,6 @@ const INDEX_BYTES: usize = 16;
 /// The bytes of a slot in the slab and in the indexes.
 pub(super) const SLOT_BYTES: usize = size_of::<Option<Slot>>() + INDEX_BYTES;
 
-/// The records of one slot with their versions, unpacked so that they can be borrowed.
-type Unpacked = OnceLock<Box<[(Record, Version)]>>;
-
 /// The slots of a store. See the [module documentation](self).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Slots {
@@ -37,8 +32,6 @@ pub(super) struct Slots {
     by_hash: HashTable<SlotId>,
     /// All IDs in key order, in leaves that are never empty.
     by_key: Vec<Vec<SlotId>>,
-    /// One cell per slab position. Allocated only if [`Slots::lend`] is used, which a running cache never does.
-    unpacked: OnceLock<Vec<Unpacked>>,
 }
 
 /// A position in the ordered index.
@@ -125,7 +118,6 @@ impl Slots {
 
     /// Returns a slot for a change that keeps its key.
     pub(super) fn at_mut(&mut self, id: SlotId) -> Option<&mut Slot> {
-        self.drop_unpacked(id);
         self.slab.get_mut(id as usize)?.as_mut()
     }
 
@@ -148,24 +140,6 @@ impl Slots {
     /// Returns the slots in key order.
     pub(super) fn values(&self) -> impl Iterator<Item = &Slot> {
         self.iter_from(None).map(|(_, slot)| slot)
-    }
-
-    /// Returns the records of a slot as references. They stay unpacked until the slot changes.
-    pub(super) fn lend(&self, id: SlotId) -> impl Iterator<Item = (&Record, &Version)> {
-        let cells = self.unpacked.get_or_init(|| vec![Unpacked::new(); self.slab.len()]);
-        let both = cells.get(id as usize).zip(self.at(id));
-        let records = both.map(|(cell, slot)| cell.get_or_init(|| slot.live().collect()));
-        records.into_iter().flatten().map(|(record, version)| (record, version))
-    }
-
-    /// Discards the copies that `lend` has cached for a slot, because the slot changes.
-    fn drop_unpacked(&mut self, id: SlotId) {
-        if let Some(cells) = self.unpacked.get_mut() {
-            cells.resize_with(self.slab.len(), Unpacked::new);
-            if let Some(cell) = cells.get_mut(id as usize) {
-                cell.take();
-            }
-        }
     }
 
     /// Returns the position in the ordered index at which `key` is or belongs.
@@ -196,7 +170,6 @@ impl Slots {
         if let Some(cell) = self.slab.get_mut(id as usize) {
             *cell = Some(slot);
         }
-        self.drop_unpacked(id);
         self.by_hash.insert_unique(hash, id, rehasher(&self.slab, self.key_field, self.seed));
         match self.by_key.get_mut(leaf) {
             None => self.by_key.push(vec![id]),
@@ -230,13 +203,11 @@ impl Slots {
         if let Some(cell) = self.slab.get_mut(id as usize) {
             *cell = None;
         }
-        self.drop_unpacked(id);
         self.free.push(id);
     }
 
     /// Removes the slots for which `keep` returns `false`.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&mut Slot) -> bool) {
-        self.unpacked.take();
         for (id, cell) in (0..).zip(&mut self.slab) {
             if cell.take_if(|slot| !keep(slot)).is_some() {
                 self.free.push(id);
@@ -262,7 +233,6 @@ impl Slots {
         self.slab.retain(Option::is_some);
         self.slab.shrink_to_fit();
         self.free = Vec::new();
-        self.unpacked.take();
         let mut ordered: Vec<SlotId> = self.by_key.concat();
         for id in ordered.iter_mut().chain(self.by_hash.iter_mut()) {
             renumbering.apply(id);

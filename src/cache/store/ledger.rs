@@ -1,35 +1,9 @@
-//! The size accounting of a store, and the digest of its contents.
+//! The size accounting of a store.
 //!
 //! The counters are updated with every change and must always equal a recount of the store's records and tombstones.
 
-use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
-
-use crate::cache::term::{Record, ScratchBuffer, Sink};
-use crate::cache::version::Version;
-
 /// The bytes that `max_partition_bytes` charges per record or tombstone in addition to its encoding.
 pub(crate) const OVERHEAD: u64 = 128;
-
-/// An order-independent checksum of a store's records and their versions. Stores with equal digests hold
-/// equal records, except with a probability of about 2^-64.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Digest {
-    /// The number of records, not counting tombstones.
-    pub records: u64,
-    /// The wrapping sum of the hashes of each record with its version.
-    pub hash: u64,
-}
-
-impl Digest {
-    pub(super) fn add(&mut self, record: &Record, version: &Version) {
-        let mut encoding = ScratchBuffer::new();
-        encoding.put(record.encoded());
-        version.write(&mut encoding);
-        self.records += 1;
-        self.hash = self.hash.wrapping_add(xxh3_64(encoding.bytes()));
-    }
-}
 
 /// Running totals of the records and tombstones in a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

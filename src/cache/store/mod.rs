@@ -47,8 +47,7 @@
 //!
 //! # Memory
 //! A record is stored as its encoding, in the allocation that the log and outgoing messages share. Reads
-//! return undecoded copies. Only [`Store::get`] and [`Store::records`], which lend records, keep unpacked
-//! ones.
+//! return undecoded copies.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -66,6 +65,8 @@ use super::version::{Epoch, Lineage, Version};
 mod absorb;
 mod bag;
 mod counters;
+#[cfg(any(test, feature = "testing"))]
+mod digest;
 mod eviction;
 mod exchange;
 mod expiry;
@@ -86,15 +87,17 @@ mod stamp;
 #[cfg(test)]
 mod tests;
 
+#[cfg(any(test, feature = "testing"))]
+pub(crate) use digest::Digest;
 use eviction::Policy;
 pub(crate) use eviction::{Evictable, KeyUse};
+pub use exchange::Loser;
 pub(crate) use exchange::Purges;
-pub use exchange::{Chunk, Cursor, Loser, SnapshotHeader};
+pub(crate) use exchange::{Cursor, SnapshotHeader};
 use expiry::Deadlines;
 use heap::HeapCosts;
 use index::{SLOT_BYTES, SlotId, Slots};
 use journal::Journal;
-pub use ledger::Digest;
 use ledger::Ledger;
 pub(crate) use ledger::OVERHEAD;
 pub(crate) use pairs::Pair;
@@ -108,7 +111,7 @@ use stamp::Epochs;
 /// A versioned fact about a partition. A store's contents depend only on the set of entries that it has
 /// absorbed, not on their order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Entry {
+pub(crate) enum Entry {
     /// A stored record.
     Put {
         /// The record that was put.
@@ -139,7 +142,7 @@ pub enum Entry {
 
 impl Entry {
     /// Returns the version of the write that produced the entry.
-    pub fn version(&self) -> &Version {
+    pub(crate) fn version(&self) -> &Version {
         match self {
             Entry::Put { version, .. }
             | Entry::DeletedKey { version, .. }
@@ -159,7 +162,7 @@ impl Entry {
 /// An entry of a partition's replication log. It describes an effect, never a condition or a pattern, so
 /// every owner applies it identically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Write {
+pub(crate) enum Write {
     /// Stores one record. A batch produces one write per record.
     Put(Record),
     /// Removes all records with these keys.
@@ -196,7 +199,7 @@ impl Write {
 
 /// The result of a successful [`Store::apply`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub(crate) enum Step {
     /// The write was the next in sequence and has been applied.
     Applied {
         /// The number of records removed, not counting replaced ones.
@@ -208,7 +211,7 @@ pub enum Step {
 
 /// The reason why [`Store::apply`] rejected a write. The store is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ApplyError {
+pub(crate) enum ApplyError {
     /// At least one earlier write is missing.
     #[error("gap in the log: expected write {expected}, got {given}")]
     Gap {
@@ -238,7 +241,7 @@ pub enum ApplyError {
 
 /// The reason why [`Store::open_epoch`] failed. The store is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum EpochError {
+pub(crate) enum EpochError {
     /// A later epoch is already open, or the same epoch with a different base.
     #[error("epoch {current} is already open")]
     Stale {
@@ -260,8 +263,9 @@ pub enum EpochError {
 }
 
 /// The records of a key on one replica, with their version.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Read {
+#[cfg(any(test, feature = "testing"))]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Read {
     /// The records in value order, possibly none.
     pub records: Vec<Record>,
     /// The last write that affected the key. For an absent key, this is the version of its tombstone or an
@@ -271,7 +275,7 @@ pub struct Read {
 
 /// The planned effect of a delete by pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Removal {
+pub(crate) struct Removal {
     /// The log entry that performs the delete on every owner.
     pub write: Write,
     /// The key and the current version of each matching record.
@@ -283,7 +287,7 @@ pub struct Removal {
 /// The methods are grouped into reads, writes, tombstones, memory, and the exchange with other replicas (snapshots and
 /// merges).
 #[derive(Clone, Debug)]
-pub struct Store {
+pub(crate) struct Store {
     table: Table,
     key_field: usize,
     slots: Slots,
@@ -306,7 +310,7 @@ pub struct Store {
 
 impl Store {
     /// Creates an empty store with no open epoch.
-    pub fn new(config: &CacheConfig) -> Self {
+    pub(crate) fn new(config: &CacheConfig) -> Self {
         Self {
             table: config.table,
             key_field: config.key_field,
@@ -326,44 +330,44 @@ impl Store {
     // Reads.
 
     /// Returns the version of the last applied write.
-    pub fn applied(&self) -> Option<&Version> {
+    pub(crate) fn applied(&self) -> Option<&Version> {
         self.position.applied()
     }
 
     /// Returns the open epoch, if any.
-    pub fn epoch(&self) -> Option<&Epoch> {
+    pub(crate) fn epoch(&self) -> Option<&Epoch> {
         self.lineage().epoch()
     }
 
     /// Returns the store's epoch history.
-    pub fn lineage(&self) -> &Lineage {
+    pub(crate) fn lineage(&self) -> &Lineage {
         self.position.lineage()
     }
 
     /// Returns the low watermark: the version of the latest delete of everything, if any.
-    pub fn floor(&self) -> Option<&Version> {
+    pub(crate) fn floor(&self) -> Option<&Version> {
         self.floor.as_ref()
     }
 
     /// Returns the version up to which tombstones may have been purged. A replica that was last in sync
     /// before this version may hold deleted records.
-    pub fn purged_through(&self) -> Option<&Version> {
+    pub(crate) fn purged_through(&self) -> Option<&Version> {
         self.retention.purged().through()
     }
 
     /// Returns the number of records, not counting tombstones.
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.ledger.records()
     }
 
     /// Returns `true` if the store has no records. It may still have tombstones.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.ledger.records() == 0
     }
 
     /// Returns the accounted size in bytes: the encoding of each record and tombstone, plus a fixed overhead
     /// for each.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.ledger.record_bytes() + self.ledger.tombstone_bytes()
     }
 
@@ -398,13 +402,14 @@ impl Store {
     }
 
     /// Returns the number of key and record tombstones.
-    pub fn tombstones(&self) -> u64 {
+    pub(crate) fn tombstones(&self) -> u64 {
         self.ledger.tombstones()
     }
 
     /// Computes a digest of all records and their versions, in linear time. It does not depend on tombstones
     /// or on the order in which entries arrived.
-    pub fn digest(&self) -> Digest {
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn digest(&self) -> Digest {
         let mut digest = Digest::default();
         for slot in self.slots.values() {
             for (record, version) in slot.live() {
@@ -414,10 +419,10 @@ impl Store {
         digest
     }
 
-    /// Returns the records of a key with their versions, in value order. They stay unpacked in the store
-    /// until the key changes; [`Store::read`] has no such cost.
-    pub fn get(&self, key: &Term) -> impl Iterator<Item = (&Record, &Version)> {
-        self.slots.find_term(key).into_iter().flat_map(|id| self.slots.lend(id))
+    /// Returns copies of the records of a key with their versions, in value order.
+    #[cfg(feature = "testing")]
+    pub(crate) fn get(&self, key: &Term) -> impl Iterator<Item = (Record, Version)> {
+        self.slots.get(key).into_iter().flat_map(Slot::live)
     }
 
     /// Returns copies of the records of a key, in value order, and counts that as a use of the key.
@@ -466,42 +471,38 @@ impl Store {
     }
 
     /// Returns the records of a key, with a version by which the results of two replicas can be compared.
-    pub fn read(&self, key: &Term) -> Read {
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn read(&self, key: &Term) -> Read {
         // A key without a slot either never existed, or was deleted at or before `purged_through` or `floor`.
         let decided = self.slots.get(key).and_then(Slot::version).or_else(|| self.purged_through().cloned());
         Read { records: self.records_of(key), version: decided.max(self.floor.clone()) }
     }
 
-    /// Returns all records with their versions, in key order and then in value order. They stay unpacked in
-    /// the store until their keys change; [`Store::fold`] has no such cost.
-    pub fn records(&self) -> impl Iterator<Item = (&Record, &Version)> {
-        self.slots.iter_from(None).flat_map(|(id, _)| self.slots.lend(id))
+    /// Returns copies of all records with their versions, in key order and then in value order.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn records(&self) -> impl Iterator<Item = (Record, Version)> {
+        self.slots.values().flat_map(Slot::live)
     }
 
-    /// Returns copies of the records in the order of [`Store::records`], starting at the key `from`.
+    /// Returns copies of the records in key order and then in value order, starting at the key `from`.
     pub(crate) fn records_from<'a>(&'a self, from: Option<&Term>) -> impl Iterator<Item = Record> + use<'a> {
         self.slots.iter_from(from).flat_map(|(_, slot)| slot.records())
     }
 
-    /// Folds over all records, in the order of [`Store::records`].
-    pub fn fold<A>(&self, start: A, mut f: impl FnMut(A, &Record) -> A) -> A {
-        self.records_from(None).fold(start, |folded, record| f(folded, &record))
-    }
-
     /// Returns the values of the pattern's variables for each matching record, in the order of
-    /// [`Store::records`].
+    /// [`Store::records_from`].
     ///
     /// # Errors
     /// Returns [`PatternError::TooShort`] if the pattern lacks the key field.
-    pub fn get_by_match(&self, pattern: &RecordPattern) -> Result<Vec<Vec<Term>>, PatternError> {
+    pub(crate) fn get_by_match(&self, pattern: &RecordPattern) -> Result<Vec<Vec<Term>>, PatternError> {
         Ok(self.candidates(pattern)?.filter_map(|(record, _)| pattern.bindings(&record)).collect())
     }
 
-    /// Returns the matching records, in the order of [`Store::records`].
+    /// Returns the matching records, in the order of [`Store::records_from`].
     ///
     /// # Errors
     /// The same as for [`Store::get_by_match`].
-    pub fn match_object(&self, pattern: &RecordPattern) -> Result<Vec<Record>, PatternError> {
+    pub(crate) fn match_object(&self, pattern: &RecordPattern) -> Result<Vec<Record>, PatternError> {
         let candidates = self.candidates(pattern)?.map(|(record, _)| record);
         Ok(candidates.filter(|record| pattern.fits(record)).collect())
     }
@@ -532,7 +533,7 @@ impl Store {
     ///
     /// # Errors
     /// The same as for [`Store::get_by_match`].
-    pub fn plan_delete_match(&self, pattern: &RecordPattern) -> Result<Removal, PatternError> {
+    pub(crate) fn plan_delete_match(&self, pattern: &RecordPattern) -> Result<Removal, PatternError> {
         let mut removed = Vec::new();
         let mut records = Vec::new();
         for (record, version) in self.candidates(pattern)?.filter(|(record, _)| pattern.fits(record)) {
@@ -587,7 +588,7 @@ impl Store {
     /// # Errors
     /// Returns an [`EpochError`], and leaves the store unchanged, unless the epoch is newer than both the
     /// open epoch and `base`, and `base` is the last applied write.
-    pub fn open_epoch(&mut self, epoch: &Epoch, base: Option<&Version>) -> Result<(), EpochError> {
+    pub(crate) fn open_epoch(&mut self, epoch: &Epoch, base: Option<&Version>) -> Result<(), EpochError> {
         let is_new = self.position.open_epoch(epoch, base)?;
         if is_new {
             self.journal = None;
@@ -596,7 +597,7 @@ impl Store {
     }
 
     /// Returns the version that the next write must have, or `None` if no epoch is open.
-    pub fn next_version(&self) -> Option<Version> {
+    pub(crate) fn next_version(&self) -> Option<Version> {
         let epoch = self.epoch()?.clone();
         Some(Version { epoch, seq: self.position.next_seq() })
     }
@@ -606,7 +607,12 @@ impl Store {
     /// # Errors
     /// Returns an [`ApplyError`], and leaves the store unchanged, if the write belongs to another epoch,
     /// follows a gap, or contains an invalid term or a record without a key.
-    pub fn apply(&mut self, write: &Write, version: &Version, now: Duration) -> Result<Step, ApplyError> {
+    pub(crate) fn apply(
+        &mut self,
+        write: &Write,
+        version: &Version,
+        now: Duration,
+    ) -> Result<Step, ApplyError> {
         if self.position.order_of(version)? == Order::AlreadyApplied {
             return Ok(Step::Duplicate);
         }
@@ -633,7 +639,7 @@ impl Store {
     /// `all_have` is the last write that all owners have applied. Tombstones are visited in arrival order, up
     /// to the first that is not yet due. At most `max` queue entries are removed, which bounds the duration
     /// of a call.
-    pub fn purge(&mut self, now: Duration, ttl: Duration, all_have: &Version, max: usize) -> usize {
+    pub(crate) fn purge(&mut self, now: Duration, ttl: Duration, all_have: &Version, max: usize) -> usize {
         self.purge_older(now, TombstoneLifetime::fixed(ttl), all_have, max)
     }
 
@@ -791,7 +797,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns a description of the first violated invariant.
-    pub fn check_invariants(&self) -> Result<(), String> {
+    pub(crate) fn check_invariants(&self) -> Result<(), String> {
         let mut ledger = Ledger::default();
         self.slots.check()?;
         for slot in self.slots.values() {

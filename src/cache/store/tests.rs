@@ -62,7 +62,7 @@ fn put(store: &mut Store, record: Record) {
 }
 
 fn contents(store: &Store) -> Vec<Record> {
-    store.records().map(|(record, _)| record.clone()).collect()
+    store.records().map(|(record, _)| record).collect()
 }
 
 /// Returns all records and tombstones.
@@ -197,7 +197,7 @@ proptest! {
             prop_assert_eq!(next(&mut store, write), removed, "{:?}", write);
             prop_assert_eq!(sorted(contents(&store)), sorted(held.clone()));
             prop_assert_eq!(store.len(), held.len() as u64);
-            prop_assert_eq!(store.fold(0, |count, _| count + 1), held.len());
+            prop_assert_eq!(store.records().count(), held.len());
             for key in 0..4 {
                 let of_key: Vec<_> = held.iter().filter(|r| r.get(0) == Some(&key.into())).cloned().collect();
                 prop_assert_eq!(sorted(store.read(&key.into()).records), sorted(of_key));
@@ -295,17 +295,17 @@ proptest! {
         for loser in lost_a.iter().chain(&lost_b) {
             prop_assert!(loser.version > common && loser.by > loser.version, "{:?}", loser);
             if let Some(record) = &loser.record {
-                let still = from_a.records().any(|held| held == (record, &loser.version));
+                let still = from_a.records().any(|held| held.0 == *record && held.1 == loser.version);
                 prop_assert!(!still, "{:?}", loser);
             }
         }
         // Every record that was put after the split is either present or reported, in both merge directions.
         for side in [&a, &b] {
-            for (record, version) in side.records().filter(|(_, version)| **version > common) {
+            for (record, version) in side.records().filter(|(_, version)| *version > common) {
                 let held = from_a.records().any(|(kept, _)| kept == record);
                 for lost in [&lost_a, &lost_b] {
                     let reported =
-                        lost.iter().any(|l| l.record.as_ref() == Some(record) && l.version == *version);
+                        lost.iter().any(|l| l.record.as_ref() == Some(&record) && l.version == version);
                     prop_assert!(held || reported, "{} at {:?} not reported: {:?}", record, version, lost);
                 }
             }

@@ -45,6 +45,7 @@ impl EncodedTerm {
         xxh3_64(&self.0)
     }
 
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn decode(&self) -> Term {
         // The encoding has been validated, so decoding cannot fail.
         Term::decode(&self.0).unwrap_or_default()

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 
 use super::*;
+use crate::driver::introduction::Introduction;
 use crate::node::message::DataMessage;
 use crate::node::message::{self, Cast};
 use crate::transport::{Frame, Inbound, Lane, SendError, Transport, TransportError};
@@ -92,8 +93,8 @@ impl LargeGroup {
         for _ in 1..MEMBERS {
             members.push(muster.join_fn("hall", |_: &Message| {}).await.unwrap());
         }
-        muster.driver().peer_up(peer("b"));
-        muster.driver().peer_up(peer("c"));
+        muster.driver().peer_up(&peer("b"), Introduction::default());
+        muster.driver().peer_up(&peer("c"), Introduction::default());
         Self { muster, network, received, _members: members }
     }
 
@@ -123,7 +124,7 @@ impl LargeGroup {
         let driver = self.muster.driver();
         shut_down_peers(driver);
         let subscription = self.muster.subscribe(group).await.unwrap();
-        ["b", "c"].iter().for_each(|name| driver.peer_up(peer(name)));
+        ["b", "c"].iter().for_each(|name| driver.peer_up(&peer(name)), Introduction::default());
         subscription
     }
 
@@ -251,7 +252,7 @@ async fn the_frames_of_an_ended_session_are_delivered_and_not_acknowledged_in_th
     fixture.feed("b", frames(1..=100, 1));
     fixture.muster.driver().peer_down(&peer("b"));
     fixture.network.sent.lock().clear();
-    fixture.muster.driver().peer_up(peer("b"));
+    fixture.muster.driver().peer_up(&peer("b"), Introduction::default());
     fixture.feed("b", frames(101..=200, 1));
     fixture.watch(|received| assert!(fixture.acknowledged("b") <= received.saturating_sub(100) as u64)).await;
     assert_eq!((fixture.received(), fixture.acknowledged("b")), (Vec::from_iter(1..=200), 100));
@@ -414,7 +415,7 @@ async fn forward(fixture: &LargeGroup, first: usize) -> Membership {
         }
     };
     let member = fixture.muster.join_fn("feed", pass_on).await.unwrap();
-    driver.peer_up(peer("b"));
+    driver.peer_up(&peer("b"), Introduction::default());
     let frame = |seq| deliver(Cast { group: "feed".into(), ..cast(seq, seq) }, "");
     fixture.feed("b", (1..=2000).map(frame).collect());
     member

@@ -12,10 +12,10 @@ use crate::majority::{Ballot, Departures, Observation, StableView};
 /// gives up all absent peers.
 pub fn ballot(input: &[u8]) -> bool {
     let Some((me, other)) = peer("a", 1).zip(peer("b", 1)) else { return false };
-    let Ok(message) = postcard::from_bytes::<(Departures, Option<Ballot>)>(input) else { return false };
+    let Ok(message) = postcard::from_bytes::<(Departures, Ballot)>(input) else { return false };
     let encoded = postcard::to_allocvec(&message).unwrap_or_default();
     assert_eq!(postcard::from_bytes(&encoded).as_ref(), Ok(&message), "a ballot must survive a round trip");
-    let (departures, Some(ballot)) = message else { return true };
+    let (departures, ballot) = message;
 
     let seen = Observation {
         view: [me.clone(), other.clone()].into(),

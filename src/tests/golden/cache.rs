@@ -47,7 +47,6 @@ pub(crate) fn decode(bytes: &[u8]) -> Message {
 fn check_messages(samples: &[Message]) {
     let section = match samples[0] {
         Message::Base(_) => unreachable!("`cache_messages.rs` has these"),
-        Message::Departures(_) => "departures",
         #[cfg(feature = "consensus")]
         Message::Group(GroupMessage::Inheritance(_)) => "inheritance",
         #[cfg(feature = "consensus")]
@@ -69,11 +68,9 @@ fn check_messages(samples: &[Message]) {
     check(section, samples, encode, decode);
 }
 
+/// The section `departures` is skipped: a `Ballot` has taken the place of that message.
 #[test]
-fn departures_clock_readings_and_evictions() {
-    let (absent, ended, given_up) = ([peer("b")], [peer("c")], [peer("d")]);
-    let departures = json!({ "stable": ["a"], "absent": absent, "ended": ended, "given_up": given_up });
-    check_messages(&[Message::Departures(from_json(departures))]);
+fn clock_readings_and_evictions() {
     let clocks = [json!({ "Ask": { "asked": 300 } }), json!({ "Tell": { "asked": 300, "time": -2 } })];
     check_messages(&clocks.map(|clock| Message::Clock(from_json(clock))));
     check_messages(&[Message::Evict(from_json(json!({ "partition": 3, "bytes": 300 })))]);

@@ -27,7 +27,7 @@ const OPERATIONS: usize = 1500;
 const KNOWN_SEEDS: &[(Mutation, u64)] = &[
     (Mutation::ReadWithoutLease, 4),
     (Mutation::CommitBeforeAll, 0),
-    (Mutation::TakeoverUnderLease, 4),
+    (Mutation::TakeoverUnderLease, 15),
     (Mutation::DecideAlone, 12),
     (Mutation::InheritanceDropped, 2),
 ];

@@ -17,7 +17,7 @@ const MAX_ENTRIES: usize = 1 << 20;
 /// documentation](crate::cache::consensus) describes the protocol. Every message carries its stream's ID, and
 /// messages of a replaced stream are ignored.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum CopyMessage {
+pub(crate) enum CopyMessage {
     /// Primary to follower: opens a stream and asks for the follower's position. On an open stream, it announces
     /// the primary's next config, and the answer is ignored.
     Open {

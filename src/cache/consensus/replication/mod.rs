@@ -64,7 +64,7 @@ mod upkeep;
 
 use data::ReplicaData;
 use follower::{FollowerState, RefusedOpen};
-pub use message::CopyMessage;
+pub(crate) use message::CopyMessage;
 use primary::PrimaryState;
 use search::Search;
 pub(crate) use search::SearchMessage;

@@ -83,11 +83,13 @@ impl Calls {
         }
     }
 
+    #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.pending.len()
     }
 
     /// Returns the number of entries in all tables.
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn footprint(&self) -> usize {
         self.pending.len() + self.ready.len()
     }

@@ -10,7 +10,6 @@
 //! single-partition operation fails with one.
 
 use super::message::CacheMessage;
-use super::tagged::Message;
 use crate::cache::term::write_postcard;
 
 pub(crate) mod body;
@@ -20,7 +19,7 @@ pub(crate) mod compression;
 /// A cache message could not be decoded or encoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum CodecError {
+pub(crate) enum CodecError {
     /// The bytes are not the encoding of a known message.
     #[error("malformed cache message: {reason}")]
     Malformed {
@@ -43,7 +42,7 @@ pub(crate) const MAX_MESSAGES: usize = 128 << 10;
 ///
 /// # Errors
 /// [`CodecError::Unwritable`]; `out` is then unchanged.
-pub fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecError> {
+pub(crate) fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecError> {
     let length = out.len();
     let written = match compact::write(message, out) {
         Ok(true) => Ok(()),
@@ -60,14 +59,15 @@ pub fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecErro
 ///
 /// # Errors
 /// [`CodecError::Malformed`] if any of them cannot be decoded, or is no [`CacheMessage`].
-pub fn decode(bytes: &[u8]) -> Result<Vec<CacheMessage>, CodecError> {
+#[cfg(test)]
+pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<CacheMessage>, CodecError> {
     let mut messages = Vec::new();
     let mut rest = bytes;
     while !rest.is_empty() {
         if messages.len() == MAX_MESSAGES {
             return Err(malformed("too many messages in one frame"));
         }
-        let (message, after) = Message::decode(rest)?;
+        let (message, after) = super::Message::decode(rest)?;
         messages.push(message.into_base().ok_or_else(|| malformed("unexpected message type"))?);
         rest = after;
     }

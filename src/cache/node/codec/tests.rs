@@ -8,6 +8,7 @@ use smallvec::smallvec;
 use super::*;
 use crate::cache::config::{CacheConfig, ReadMode, WriteMode};
 use crate::cache::error::{Applied, CacheError, Found};
+use crate::cache::node::Message;
 use crate::cache::node::message::ForwardOptions;
 use crate::cache::operation::{Operation, Outcome, ReadOp, Reply, WriteOp};
 use crate::cache::partition::PartitionId;

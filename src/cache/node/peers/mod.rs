@@ -319,6 +319,7 @@ impl Peers {
     }
 
     /// Returns the number of entries in all tables, for the tests that detect unbounded growth.
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn len(&self) -> usize {
         self.known.len() + self.view.len() + self.lingering.len()
     }

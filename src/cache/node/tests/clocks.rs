@@ -7,7 +7,7 @@ fn own(net: &mut Net, name: &str, key: &str) -> Option<i64> {
     let partition = net.node(name).config().partition_of(&key.into());
     let (store, active) = net.node(name).store(partition).unwrap();
     assert!(active, "{name} should have an active replica");
-    store.get(&key.into()).next().and_then(|(record, _)| record.get(1)).and_then(Term::as_int)
+    store.records_of(&key.into()).first().and_then(|record| record.get(1)).and_then(Term::as_int)
 }
 
 /// Creates three nodes that each replicate every partition. The clock of "a" is ahead.

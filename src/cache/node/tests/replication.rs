@@ -29,7 +29,7 @@ fn copies(net: &Net, key: &str) -> usize {
     let holds = |name: &String| {
         net.node(name)
             .store(partition)
-            .is_some_and(|(store, active)| active && store.get(&key.into()).next().is_some())
+            .is_some_and(|(store, active)| active && !store.records_of(&key.into()).is_empty())
     };
     net.names().iter().filter(|name| holds(name)).count()
 }
@@ -157,7 +157,7 @@ fn cache_15_last_error_wins() {
                 let (store, active) = net.node(name).store(partition).unwrap();
                 assert!(active, "{name}");
                 let held =
-                    store.get(&key.as_str().into()).next().and_then(|(record, _)| record.get(1)).cloned();
+                    store.records_of(&key.as_str().into()).first().and_then(|record| record.get(1)).cloned();
                 assert_eq!(held, Some(5.into()), "{name} without {lost}");
                 assert_eq!(net.node(name).status(partition).behind, []);
             }
@@ -211,7 +211,7 @@ fn the_last_of_two_quick_writes_wins_on_every_replica() {
                 let partition = config().partition_of(&key.as_str().into());
                 let (store, _) = net.node(name).store(partition).unwrap();
                 let held =
-                    store.get(&key.as_str().into()).next().and_then(|(record, _)| record.get(1)).cloned();
+                    store.records_of(&key.as_str().into()).first().and_then(|record| record.get(1)).cloned();
                 assert_eq!(held, Some(1.into()), "{key} on {name}");
             }
         }
@@ -264,7 +264,7 @@ fn a_quorum_read_is_not_answered_by_one_stale_replica() {
         net.link(&first, &third);
         net.run_for(SECOND * 5);
         let (store, _) = net.node(&third).store(partition).unwrap();
-        let held = store.get(&key.as_str().into()).next().and_then(|(record, _)| record.get(1)).cloned();
+        let held = store.records_of(&key.as_str().into()).first().and_then(|record| record.get(1)).cloned();
         assert_eq!(held, Some(2.into()));
     });
 }

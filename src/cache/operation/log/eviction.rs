@@ -51,22 +51,18 @@ const DRIFT_DIVISOR: u64 = 32;
 /// It is also outdated at this age, because a log can expire without any change of the store.
 const CENSUS_LIFETIME: Duration = Duration::from_secs(30);
 
-/// The variant of the ranks. A primary that evicts for a backup must rank the records as that backup does.
+/// The parameter of the ranks. A primary that evicts for a backup must rank the records as that backup does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) struct Order {
     /// The reserve of the expired logs has `1 << reserve_bits` bytes.
-    Current { reserve_bits: u16 },
+    pub(crate) reserve_bits: u16,
 }
 
 impl Order {
-    #[cfg(test)]
-    #[allow(non_upper_case_globals, reason = "stands for a variant in `golden_bytes_of_a_trim`")]
-    pub(crate) const BySize: Self = Self::Current { reserve_bits: 0 };
-
     /// Returns the order of a node with these options.
     pub(crate) fn of(config: &CacheConfig) -> Self {
         let reserve = config.memory_per_partition().unwrap_or(0) / EXPIRED_RESERVE_DIVISOR;
-        Self::Current { reserve_bits: reserve.clamp(2, 1 << 31).ilog2() as u16 }
+        Self { reserve_bits: reserve.clamp(2, 1 << 31).ilog2() as u16 }
     }
 }
 
@@ -79,8 +75,7 @@ pub(crate) struct WireLevel {
 
 impl WireLevel {
     pub(crate) fn new(level: Level, order: Order) -> Self {
-        let Order::Current { reserve_bits } = order;
-        Self { order_and_rank: (reserve_bits << RANK_BITS) | level.rank, percent: level.percent }
+        Self { order_and_rank: (order.reserve_bits << RANK_BITS) | level.rank, percent: level.percent }
     }
 
     pub(crate) fn level(self) -> Level {
@@ -88,7 +83,7 @@ impl WireLevel {
     }
 
     pub(crate) fn order(self) -> Order {
-        Order::Current { reserve_bits: self.order_and_rank >> RANK_BITS }
+        Order { reserve_bits: self.order_and_rank >> RANK_BITS }
     }
 }
 
@@ -376,7 +371,7 @@ impl<'a> Ranking<'a> {
 fn expired_beyond_reserve(store: &Store, order: Order, now: Duration) -> (Amount, Vec<&[u8]>) {
     let mut excess = Amount::default();
     let mut keys = Vec::new();
-    let Order::Current { reserve_bits } = order;
+    let Order { reserve_bits } = order;
     let mut total = 0;
     for (key, bytes) in expired::records(store, now) {
         keys.push(key);

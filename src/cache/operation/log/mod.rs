@@ -139,10 +139,6 @@ pub(crate) struct LogCommand {
     /// stopped waiting for the absent nodes.
     #[serde(skip)]
     pub(crate) stands_alone: bool,
-    #[serde(skip)]
-    pub(crate) keeps_both: bool,
-    #[serde(skip)]
-    pub(crate) knows_edits: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -416,17 +412,7 @@ pub(crate) fn stored_payloads(store: &Store, log: &Bytes) -> Vec<Bytes> {
 
 impl LogCommand {
     pub(crate) fn new(log: Bytes, writer: u64, action: Action) -> Self {
-        Self {
-            log,
-            writer,
-            action,
-            serving: None,
-            nodes: 0,
-            in_minority: None,
-            stands_alone: false,
-            keeps_both: false,
-            knows_edits: false,
-        }
+        Self { log, writer, action, serving: None, nodes: 0, in_minority: None, stands_alone: false }
     }
 
     pub(crate) fn is_edit(&self) -> bool {

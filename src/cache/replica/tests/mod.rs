@@ -321,7 +321,7 @@ impl Net {
 
     fn held(&self, key: i64) -> Option<Record> {
         let primary = self.primary().unwrap();
-        self.nodes[&primary].replica.store().get(&Term::from(key)).next().map(|(record, _)| record.clone())
+        self.nodes[&primary].replica.store().records_of(&Term::from(key)).into_iter().next()
     }
 
     /// Asserts that every acknowledged write took effect or was reported as a conflict. Assumes that each key

@@ -50,14 +50,14 @@ impl Oracle {
             let there = match (key, entry) {
                 // The same record under a later version loses nothing.
                 (Some(key), Entry::Put { record, version }) => {
-                    store.get(key).any(|(held, at)| held == record && at >= version)
+                    store.get(key).any(|(held, at)| held == *record && at >= *version)
                 }
                 (Some(key), _) => {
                     let gone = |record: &Record| match entry {
                         Entry::DeletedRecord { record: deleted, .. } if !self.is_set => deleted == record,
                         _ => true,
                     };
-                    let stays = store.get(key).any(|(held, at)| gone(held) && at <= entry.version());
+                    let stays = store.get(key).any(|(held, at)| gone(&held) && at <= *entry.version());
                     !stays && store.read(key).version.as_ref() >= Some(entry.version())
                 }
                 (None, _) => store.floor() >= Some(entry.version()),
@@ -191,7 +191,7 @@ impl Oracle {
             broken(promise, format!("partition {partition} on {whose} (at {applied:?}, {lineage:?}) {what}"))
         };
         for (record, version) in store.records() {
-            let number = number_of(record);
+            let number = number_of(&record);
             let op = usize::try_from(number).ok().and_then(|number| self.records.get(number));
             match op.map(|(op, _)| &self.ops[*op]) {
                 None => return wrong("invented", format!("has {record} at {version}, which was never put")),
@@ -249,8 +249,8 @@ impl Oracle {
         if store.floor() >= Some(version) {
             return None;
         }
-        let live = || store.get(&term).map(|(record, at)| (number_of(record), at));
-        let same = live().find(|(_, at)| *at == version).map(|(number, _)| number);
+        let live = || store.get(&term).map(|(record, at)| (number_of(&record), at));
+        let same = live().find(|(_, at)| at == version).map(|(number, _)| number);
         let put = match &op.kind {
             OpKind::Put(records) => records.iter().find(|(put, _)| *put == key).map(|(_, number)| *number),
             _ => None,
@@ -273,7 +273,7 @@ impl Oracle {
         };
         match put {
             Some(number) => {
-                let mut there = live().filter(|(_, at)| *at >= version);
+                let mut there = live().filter(|(_, at)| at >= version);
                 let there =
                     if self.is_set { there.next().is_some() } else { there.any(|(n, _)| n == number) };
                 let stale = if self.is_set { live().find(|(_, at)| !outlives_delete(at)) } else { None };
@@ -284,7 +284,7 @@ impl Oracle {
                     (false, None) => Some(format!("lacks {key}/{number}, which was not deleted")),
                 }
             }
-            None => match live().find(|(_, at)| *at <= version && !outlives_delete(at)) {
+            None => match live().find(|(_, at)| at <= version && !outlives_delete(at)) {
                 Some((back, at)) => Some(format!("holds {key}/{back} at {at}")),
                 None if trace => None,
                 None => Some(format!("has {:?} of key {key}", store.read(&term).version)),
