@@ -18,7 +18,7 @@ use super::session::Session;
 use super::{Driver, calls};
 use crate::config::Config;
 use crate::runtime::sync::Mutex;
-use crate::types::Peer;
+use crate::types::{NodeId, Peer};
 use crate::wire::calls::{CallMessage, Service};
 use crate::wire::capabilities::Capabilities;
 use crate::wire::limits::SizeLimits;
@@ -41,6 +41,11 @@ impl Admission {
     #[inline]
     pub(super) fn holds(&self, peer: &Peer) -> bool {
         self.is_active.load(Ordering::Acquire) && self.gate.lock().contains(peer)
+    }
+
+    /// Returns the nodes that are connected, but have not told their capabilities yet.
+    pub(super) fn unanswered(&self) -> Vec<NodeId> {
+        self.gate.lock().unanswered().map(|peer| peer.node.clone()).collect()
     }
 
     /// Gives the gate an input, and publishes the node's status if that depends on the result.
@@ -71,6 +76,7 @@ impl Admission {
         if matches!(input, Input::Down(_)) && self.gate.lock().is_asking_peer(peer) {
             Self::handle_unanswered(driver);
         }
+        let frame_len = if let Input::Frame(_, frame) = &input { frame.len() } else { 0 };
         match self.update(driver, |gate| gate.handle_input(peer, input)) {
             Step::Pass(input) => driver.apply(input),
             Step::Stop => {}
@@ -79,6 +85,8 @@ impl Admission {
             }
             Step::Admit(introduction, backlog) => {
                 tracing::debug!(%peer, capabilities = ?introduction.capabilities, "admitted a peer");
+                driver.stats.frames_in.add(1);
+                driver.stats.bytes_in.add(frame_len as u64);
                 driver.peer_up(peer, introduction);
                 driver.readiness.forget_outdated(&peer.node);
                 self.update(driver, |gate| gate.admit(peer));

@@ -327,6 +327,12 @@ impl Driver {
         published.draining && others.all(|(_, standing)| standing == crate::view::Standing::Draining)
     }
 
+    /// Returns the nodes that are connected but not in the view yet. A drain waits for them, because they may take its
+    /// data over.
+    pub(crate) fn unanswered_nodes(&self) -> Vec<NodeId> {
+        self.admission.unanswered()
+    }
+
     /// Returns the nodes that a drain waits for, because they would lose the majority if this node left before they
     /// have agreed on new voters.
     pub(crate) fn awaited_voters(&self) -> Vec<NodeId> {

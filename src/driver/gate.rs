@@ -77,6 +77,11 @@ impl Gate {
         matches!(self.peers.get(peer), Some(Stage::Asked { .. }))
     }
 
+    /// Returns the peers that have not answered yet.
+    pub(super) fn unanswered(&self) -> impl Iterator<Item = &Peer> {
+        self.peers.keys().filter(|peer| self.is_asking_peer(peer))
+    }
+
     /// True if `peer` has a session that has not passed the gate.
     pub(super) fn contains(&self, peer: &Peer) -> bool {
         self.peers.contains_key(peer)

@@ -196,6 +196,7 @@ pub mod internals {
     //! [`delivery/mod.rs`]: ../../../src/muster_router/delivery/mod.rs.html
     //! [`driver/broadcasts.rs`]: ../../../src/muster_router/driver/broadcasts.rs.html
     //! [`driver/fanout/mod.rs`]: ../../../src/muster_router/driver/fanout/mod.rs.html
+    //! [`driver/gate.rs`]: ../../../src/muster_router/driver/gate.rs.html
     //! [`driver/out.rs`]: ../../../src/muster_router/driver/out.rs.html
     //! [`majority/mod.rs`]: ../../../src/muster_router/majority/mod.rs.html
     //! [`majority/voters.rs`]: ../../../src/muster_router/majority/voters.rs.html

@@ -99,6 +99,8 @@ impl Muster {
             // Created before the checks, so that it sees every later `notify_waiters`.
             let pulse = driver.pulse.notified();
             let has_waited = heal_deadline.min(deadline) <= Instant::now();
+            // Read first, because such a node enters the view before it leaves this list.
+            let unanswered = driver.unanswered_nodes();
             let HandOver { absent, pending, without_taker, publishes, requests, .. } =
                 driver.hand_over(has_waited);
             if last.as_ref().is_some_and(|last| last.publishes + last.requests > 0) {
@@ -109,6 +111,9 @@ impl Muster {
             let mut waiting_for = driver.node.drain_waiting_for();
             if waiting_for.is_empty() {
                 waiting_for = driver.awaited_voters();
+            }
+            if waiting_for.is_empty() {
+                waiting_for = unanswered;
             }
             let mut left = DrainTimeout::new(waiting_for).with_caches(pending).with_nobody_for(without_taker);
             left.publishes = publishes;

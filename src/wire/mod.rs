@@ -136,7 +136,7 @@ pub(crate) fn encode_control(message: &Message) -> Option<Bytes> {
     })
 }
 
-/// Encodes the head of a routing protocol frame, including the kinds of message that were added after release 0.1.0.
+/// Encodes the head of a routing protocol frame.
 pub(crate) fn encode_outbound(message: &Outbound) -> Option<Bytes> {
     match message {
         Outbound::Message(message) => encode_control(message),

@@ -641,7 +641,8 @@ async fn bare_transport(network: &Network, to: &Muster) -> (impl Transport, Arc<
     let receiver = Arc::new(NullReceiver);
     let bare = network.node("rogue");
     bare.start(inbound(&receiver, terms("rooms"))).await.unwrap();
-    eventually("the link to the bare transport", || !to.connected().is_empty()).await;
+    eventually("the link to the bare transport", || bare.try_send(to.peer(), introduction()).is_ok()).await;
+    eventually("the admission of the bare transport", || !to.connected().is_empty()).await;
     (bare, receiver)
 }
 

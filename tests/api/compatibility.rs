@@ -30,6 +30,7 @@ fn peer(name: &str) -> Peer {
 /// The transport of node a: records what a sends, and lets the test send as b.
 struct Scripted {
     me: Peer,
+    other: Peer,
     inbound: OnceLock<Inbound>,
     sent: Mutex<Vec<Frame>>,
 }
@@ -41,7 +42,7 @@ impl Transport for Scripted {
     }
 
     async fn start(&self, inbound: Inbound) -> Result<Peer, TransportError> {
-        inbound.peer_up(peer("b"));
+        inbound.peer_up(self.other.clone());
         inbound.discovery_settled();
         self.inbound.get_or_init(|| inbound);
         Ok(self.me.clone())
@@ -78,14 +79,18 @@ impl Scripted {
     }
 
     async fn start_unanswered() -> (Muster, Arc<Self>) {
-        let transport = Arc::new(Self { me: peer("a"), inbound: OnceLock::new(), sent: Mutex::default() });
+        Self::start_as(peer("a"), peer("b")).await
+    }
+
+    async fn start_as(me: Peer, other: Peer) -> (Muster, Arc<Self>) {
+        let transport = Arc::new(Self { me, other, inbound: OnceLock::new(), sent: Mutex::default() });
         let muster = Muster::builder("s").transport(transport.clone()).start().await.unwrap();
         sleep(MOMENT).await;
         (muster, transport)
     }
 
     async fn receive(&self, lane: Lane, head: &[u8], body: &[u8]) {
-        self.inbound.get().unwrap().frame(&peer("b"), Frame::new(lane, head.to_vec(), body.to_vec()));
+        self.inbound.get().unwrap().frame(&self.other, Frame::new(lane, head.to_vec(), body.to_vec()));
         sleep(MOMENT).await;
     }
 
@@ -170,17 +175,22 @@ async fn a_node_whose_only_peer_vanishes_unanswered_has_started_alone() {
 /// A node of 0.1.5 sends broadcasts before it answers.
 #[tokio::test(start_paused = true)]
 async fn the_broadcasts_before_the_answer_are_delivered_or_cause_a_gap() {
-    for (payload_len, expected) in [(100, 10), (900_000, 4)] {
+    for expected in [10, 4] {
         // The frames with which a node floods its broadcasts to a peer that has not agreed on a view.
-        let (origin, peer_of_origin) = Scripted::start().await;
+        let (origin, peer_of_origin) = Scripted::start_as(peer("b"), peer("a")).await;
+        peer_of_origin.introduce().await;
         let options = BroadcastOptions::default().delivery(Delivery::AtMostOnce);
         for number in 0..10 {
-            origin.broadcast_with("room", vec![number; payload_len], options.clone()).await.unwrap();
+            origin.broadcast_with("room", vec![number; 100], options.clone()).await.unwrap();
             sleep(MOMENT).await;
         }
         let mut frames = peer_of_origin.sent.lock().clone();
         frames.retain(|frame| frame.lane == Lane::Data);
         assert_eq!(frames.len(), 10);
+        if let Some(frame) = frames.get_mut(usize::from(expected)) {
+            // More than a node holds for one peer.
+            frame.body = vec![0; 4 << 20].into();
+        }
 
         let (a, b) = Scripted::start_unanswered().await;
         let inbound = b.inbound.get().unwrap();

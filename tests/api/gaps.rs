@@ -7,7 +7,7 @@ use muster_router::transport::Lane;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::{Fault, Network};
 use muster_router::{
-    Delivered, Gap, GapCause, Membership, Message, Muster, NodeId, Received, Subscriber, Subscription,
+    Delivered, Gap, GapCause, Membership, Message, Muster, NodeId, Received, Status, Subscriber, Subscription,
 };
 use tokio::time::sleep;
 
@@ -379,13 +379,17 @@ async fn a_record_survives_a_second_cut_before_it_arrives() {
     settle(&[a.clone(), b.clone()]).await;
     let inbox = b.subscribe("room").await.unwrap();
     sleep(SECOND).await;
-    gates.block("b", Lane::Control);
     for _ in 0..2 {
         network.cut("a", "b");
         sleep(OUTAGE).await;
         a.broadcast("room", "lost").await.unwrap();
         assert_eq!(inbox.missed(), 0);
+        // The lane carries a's request for capabilities, and is blocked before the answer arrives.
+        network.delay("b", "a", SECOND / 10..SECOND / 5);
+        gates.unblock("b", Lane::Control);
         network.heal_all();
+        eventually("a asks", || a.status() != Status::Ready).await;
+        gates.block("b", Lane::Control);
         eventually("a reconnects", || a.summary().connected.len() == 1).await;
     }
     gates.unblock("b", Lane::Control);

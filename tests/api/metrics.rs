@@ -101,7 +101,7 @@ async fn a_publishers_window_and_the_admission_queue_count_their_waits() {
 #[tokio::test(start_paused = true)]
 async fn the_text_has_a_histogram_of_view_changes() {
     let network = Network::new();
-    let [a, b] = cluster(&network, ["a", "b"]).await;
+    let [a, b, c] = cluster(&network, ["a", "b", "c"]).await;
     let before = a.prometheus_text();
     network.freeze("b");
     let thaw = async {
@@ -109,8 +109,8 @@ async fn the_text_has_a_histogram_of_view_changes() {
         advance_time(Duration::from_millis(300)).await;
         network.thaw("b");
     };
-    let (c, ()) = tokio::join!(start(&network, "c"), thaw);
-    settle(&[a.clone(), b, c]).await;
+    tokio::join!(c.shutdown(), thaw);
+    settle(&[a.clone(), b]).await;
     let after = a.prometheus_text();
     let added = |name, labels: &[&str]| sum(&after, name, labels) - sum(&before, name, labels);
     let bucket = |bound| added("muster_view_change_duration_seconds_bucket", &[bound]);

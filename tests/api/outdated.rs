@@ -146,9 +146,11 @@ async fn old_nodes_do_not_disturb_a_running_cluster() {
     assert!(member.try_recv_or_gap().is_none());
 
     // The old nodes have seen an orderly shutdown, so they wait for nobody.
-    assert!(
-        old.iter().all(|node| node.health().majority.ok && !node.changes().borrow().view.contains(a.peer()))
-    );
+    for node in &old {
+        let majority = node.health().majority;
+        assert!(majority.reasons.iter().all(|reason| *reason == Reason::StartedAlone), "{majority}");
+        assert!(!node.changes().borrow().view.contains(a.peer()));
+    }
     drop(old);
     sleep(LONG).await;
     assert!(a.health().started.ok, "{}", a.health().started);

@@ -179,8 +179,9 @@ async fn a_message_reaches_the_transport_before_its_session_ends_or_not_at_all()
     let a = Muster::builder("s").transport(slow.clone()).start().await.unwrap();
     let inbound = slow.inbound.lock().clone().unwrap();
     let b = Peer::new(NodeId::new("b").unwrap(), Incarnation::MIN);
-    // The node sends to a new peer immediately.
+    // The node sends to a new peer as soon as it has answered.
     inbound.peer_up(b.clone());
+    inbound.frame(&b, crate::support::introduction());
     eventually("the first send", || slow.state.lock().entered).await;
     let reports = tokio::task::spawn_blocking({
         let slow = slow.clone();

@@ -32,6 +32,11 @@ pub const WATCHDOG: Duration = Duration::from_secs(60);
 /// The longest stall that a test on the real clock survives, where a timeout must stay below [`WATCHDOG`].
 pub const LONG_STALL: Duration = Duration::from_secs(15);
 
+/// The answer of a peer that a test plays to a node's request for its capabilities, which are those of 0.1.5.
+pub fn introduction() -> Frame {
+    Frame::new(Lane::Control, vec![1, 0, 2, 1, 0], 0x7_FFFF_DEBF_u64.to_le_bytes().to_vec())
+}
+
 /// The size of a workload: `full` in release builds, and a fifth of it in debug builds, where the library
 /// validates its tables after every input.
 pub const fn scaled(full: usize) -> usize {

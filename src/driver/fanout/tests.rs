@@ -124,7 +124,7 @@ impl LargeGroup {
         let driver = self.muster.driver();
         shut_down_peers(driver);
         let subscription = self.muster.subscribe(group).await.unwrap();
-        ["b", "c"].iter().for_each(|name| driver.peer_up(&peer(name)), Introduction::default());
+        ["b", "c"].iter().for_each(|name| driver.peer_up(&peer(name), Introduction::default()));
         subscription
     }
 

@@ -159,7 +159,7 @@ impl Dialer {
         }
         let alive = self.alive.clone();
         tokio::spawn(async move {
-            // Close gracefully and before the link layer's first packet, so that a peer of any release neither counts
+            // Close gracefully and before the link layer's first packet, so that the peer neither counts
             // nor logs the close as a fault.
             listener::close_after(&[], (authenticated.reading, authenticated.writing)).await;
             drop(alive);

@@ -13,6 +13,7 @@ async fn each_actor_moves_by_itself_and_may_call_others_as_it_stops() {
     list(&a, "unasked").call(Command::Grow(600_000)).await.unwrap();
     world.join("b").await;
     let b = world.node("b");
+    crate::support::settle(&[a.clone(), b.clone()]).await;
     let meanwhile = async {
         sleep(SECOND).await;
         let began = Instant::now();

@@ -14,7 +14,7 @@ fn a_repeated_offer_is_acknowledged_only_when_a_majority_has_it() {
     let ticket = net.write_at(&cut_off, 1, true, WriteMode::Sync).unwrap();
     assert!(net.is_acknowledged(ticket));
     // The other side gets the later epoch, and the ring leaves it the partition when the split heals.
-    others.iter().for_each(|peer| net.nodes.get_mut(peer).unwrap().replica.highest_counter += 100);
+    others.iter().for_each(|peer| net.nodes.get_mut(peer).unwrap().replica.highest_counter += 1 << 40);
     net.group(&others);
     net.run_steps(2_000);
     let primary = net.primary().unwrap();

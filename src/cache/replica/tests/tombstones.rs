@@ -40,11 +40,11 @@ fn a_side_without_the_expected_nodes_keeps_its_tombstones() {
     net.check();
 }
 
-/// The counterpart: without `expected_nodes`, neither side knows that it is the minority.
+/// The counterpart: without `expected_nodes`, neither side knows that it is the minority, and the tombstone is purged.
 #[test]
-fn a_merge_that_misses_a_purged_delete_reports_it() {
+fn a_merge_applies_a_delete_whose_tombstone_was_purged() {
     let (net, _) = split_for_long(0);
-    assert!(net.discarded > 0);
+    assert_eq!((net.discarded, net.held(1)), (0, None));
     assert!(net.held(2).is_some(), "the write committed by the larger side survives");
 }
 

@@ -33,7 +33,7 @@ const CHUNK: u8 = 0xf1;
 pub(crate) const FRAME_PREFIX: usize = 10;
 
 /// The token of a `Ping` that directly precedes the `Down` of a shutdown, and asserts that every accepted
-/// frame has been written. Other tokens start at 1. An older release treats it as any other ping.
+/// frame has been written. Other tokens start at 1.
 pub(crate) const LEAVING_TOKEN: u64 = 0;
 
 /// The unit of transfer on a raw connection, which must deliver packets whole and in order until it breaks.
