@@ -300,6 +300,8 @@ async fn after_a_drain_to_two_nodes_either_may_crash_and_return() {
         settle(&nodes).await;
         placed(&all).await;
         assert_eq!(count_readable(&all[2], 20, "v").await, 20, "{crashed} crashed");
+        // Each shard has its own group. One without a partition can add its voters a Raft heartbeat after `placed`.
+        tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(nodes[2].health().safe_to_restart.reasons, []);
     }
 }
