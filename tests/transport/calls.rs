@@ -34,6 +34,13 @@ impl Scripted {
         (Muster::builder("rooms").transport(this.clone()).start().await.unwrap(), this)
     }
 
+    /// Begins a session, in which the peer tells its capabilities.
+    fn connect(&self, peer: &Peer) {
+        let inbound = self.inbound.get().unwrap();
+        inbound.peer_up(peer.clone());
+        inbound.frame(peer, introduction());
+    }
+
     /// Delivers call 1, a request for the capabilities.
     fn request(&self, from: &Peer, body: &'static [u8]) {
         self.inbound.get().unwrap().frame(from, Frame::new(Lane::Control, vec![1, 0, 2, 0, 1, 1], body));
@@ -79,11 +86,11 @@ async fn a_waiting_reply_ends_with_its_session() {
     let (_a, transport) = Scripted::start().await;
     let (inbound, b) = (transport.inbound.get().unwrap(), peer("b", 1));
     let idle = || tokio::time::sleep(Duration::from_millis(1));
-    inbound.peer_up(b.clone());
+    transport.connect(&b);
     transport.request(&b, b"");
     idle().await;
     inbound.peer_down(&b);
-    inbound.peer_up(b.clone());
+    transport.connect(&b);
     (0..MAX_SERVED).for_each(|_| transport.request(&b, b""));
     assert_eq!(transport.count(BUSY), 0);
     transport.request(&b, b"");
@@ -117,13 +124,13 @@ async fn different_size_limits_are_warned_about_at_both_ends() {
     }
 }
 
-// Catches: a warning for each repeated request, or for a release that states no limits.
+// Catches: a warning for each repeated request, or for a peer that states no limits.
 #[tokio::test(start_paused = true)]
 async fn size_limits_are_compared_once_per_session() {
     let (log, (_a, transport)) = (logs(), Scripted::start().await);
     let (inbound, b) = (transport.inbound.get().unwrap(), peer("b", 1));
     for sessions in 1..=2 {
-        inbound.peer_up(b.clone());
+        transport.connect(&b);
         // No limits; then 9 and 1,024 bytes, alone and with a later release's addition.
         for body in [&[][..], &[9, 0x80, 8], &[9, 0x80, 8, 7]] {
             transport.request(&b, body);

@@ -10,7 +10,7 @@ use muster_router::Muster;
 use muster_router::testing::conformance::{Harness, Unsupported, patient_links};
 use muster_router::transport::link::LinkConfig;
 
-use crate::support::tolerant_links;
+use crate::support::{WATCHDOG, tolerant_links};
 
 include!("channels.rs");
 
@@ -76,6 +76,7 @@ async fn a_process_pause_during_start_does_not_make_the_node_start_alone() {
     assert!(!begun);
     tokio::time::advance(Duration::from_secs(1000)).await;
     let b = starting.await.unwrap();
+    b.until_ready(WATCHDOG).await.unwrap();
     assert_eq!(b.members().len(), 2);
 }
 

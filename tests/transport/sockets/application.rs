@@ -95,8 +95,10 @@ async fn the_start_awaits_a_registration_before_its_first_dial_and_uses_its_seed
     let began = Instant::now();
     let (b, _) = net.start(registering("b", Vec::new()).seed(address("a"))).await;
     assert!(began.elapsed() >= SLOW);
+    b.until_ready(WATCHDOG).await.unwrap();
     assert_eq!(b.connected().len(), 1);
     let (c, _) = net.start(registering("c", vec![address("a")])).await;
+    c.until_ready(WATCHDOG).await.unwrap();
     assert_eq!(c.connected().len(), 2);
     assert_works(&[a, b, c]).await;
 }
