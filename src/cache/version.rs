@@ -110,7 +110,7 @@ impl Lineage {
         &self.0
     }
 
-    /// Returns `true` if the lineage is well-formed: it has at most [`MAX_LINEAGE`] entries, the epochs
+    /// Returns `true` if the lineage is well-formed: it has at most 64 entries, the epochs
     /// strictly increase, the bases never decrease, and each base precedes its epoch. Use it to validate a
     /// lineage received from a peer.
     pub fn is_sound(&self) -> bool {
