@@ -74,13 +74,13 @@ pub(crate) fn optional_bytes<'de, D: Deserializer<'de>, T: Unsigned>(
     Quantity::new(parse_bytes, "a size such as \"64MiB\", or none").read_optional(deserializer)
 }
 
-/// Deserializes a switch: `true`, or a string such as `"true"`, `"on"` or `"0"`.
+/// Deserializes a switch that may be unset: `true`, or a string such as `"true"`, `"on"` or `"0"`; see [`is_none`].
 #[cfg(feature = "cache")]
-pub(crate) fn switch<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+pub(crate) fn optional_switch<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<bool>, D::Error> {
     if deserializer.is_human_readable() {
-        deserializer.deserialize_any(Switch)
+        deserializer.deserialize_option(Switch)
     } else {
-        bool::deserialize(deserializer)
+        Option::deserialize(deserializer)
     }
 }
 
@@ -235,33 +235,46 @@ struct Switch;
 
 #[cfg(feature = "cache")]
 impl<'de> Visitor<'de> for Switch {
-    type Value = bool;
+    type Value = Option<bool>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("true or false")
+        f.write_str("true or false, or none")
     }
 
-    fn visit_bool<E: de::Error>(self, value: bool) -> Result<bool, E> {
-        Ok(value)
+    fn visit_none<E: de::Error>(self) -> Result<Self::Value, E> {
+        Ok(None)
     }
 
-    fn visit_u64<E: de::Error>(self, value: u64) -> Result<bool, E> {
+    fn visit_unit<E: de::Error>(self) -> Result<Self::Value, E> {
+        Ok(None)
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        deserializer.deserialize_any(self)
+    }
+
+    fn visit_bool<E: de::Error>(self, value: bool) -> Result<Self::Value, E> {
+        Ok(Some(value))
+    }
+
+    fn visit_u64<E: de::Error>(self, value: u64) -> Result<Self::Value, E> {
         self.visit_str(&value.to_string())
     }
 
-    fn visit_i64<E: de::Error>(self, value: i64) -> Result<bool, E> {
+    fn visit_i64<E: de::Error>(self, value: i64) -> Result<Self::Value, E> {
         self.visit_str(&value.to_string())
     }
 
-    fn visit_str<E: de::Error>(self, text: &str) -> Result<bool, E> {
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Self::Value, E> {
         match trim(text).to_ascii_lowercase().as_str() {
-            "true" | "t" | "yes" | "y" | "on" | "1" => Ok(true),
-            "false" | "f" | "no" | "n" | "off" | "0" => Ok(false),
+            "true" | "t" | "yes" | "y" | "on" | "1" => Ok(Some(true)),
+            "false" | "f" | "no" | "n" | "off" | "0" => Ok(Some(false)),
+            _ if is_none(text) => Ok(None),
             _ => Err(E::invalid_value(Unexpected::Str(text), &self)),
         }
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<bool, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Self::Value, A::Error> {
         visit_wrapped_text(self, map)
     }
 }

@@ -39,7 +39,7 @@ const LINK_GIVES_UP: Duration = Duration::from_secs(15);
 /// | kind of value | accepted | rejected as ambiguous |
 /// |---|---|---|
 /// | count | `3`, `"3"`, `"1_000"`, `1e3` | `"1,000"`, `2.5` |
-/// | switch | `true`, `"true"`, `"Yes"`, `"on"`, `"1"`, `1`, and their opposites | `""`, `2` |
+/// | switch | `true`, `"true"`, `"Yes"`, `"on"`, `"1"`, `1`, and their opposites | `2` |
 /// | bytes | a count; `"64MiB"`, `"64Mi"` (binary); `"64MB"`, `"64M"` (decimal) | `"1,5MiB"` |
 /// | duration | `"250ms"`, `"1m 30s"`, `"90 seconds"` | `30`, `"30"`; `"30M"` (write `"30min"` or `"30months"`) |
 /// | no value, for an `Option` | null, `"none"`, `"null"`, `""` | |

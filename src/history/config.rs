@@ -63,10 +63,11 @@ pub struct HistoryConfig {
     /// group. Range: 1 ms to 5 minutes. Default: 10 s.
     #[serde(with = "input::duration")]
     pub timeout: Duration,
-    /// Whether a node outside the [majority](crate::guide::failures#the-majority) refuses to publish and to read. No
-    /// position then changes when a network split heals. Default: `false`.
-    #[serde(deserialize_with = "input::switch")]
-    pub require_majority: bool,
+    /// What a node outside the [majority](crate::guide::failures#the-majority) does. Unset or `true`, it refuses to
+    /// publish and to read, so that no position changes when a network split heals. With `false` it keeps serving. The
+    /// values are those of [a cache](CacheConfig#structfield.require_majority). Default: unset.
+    #[serde(deserialize_with = "input::optional_switch", skip_serializing_if = "Option::is_none")]
+    pub require_majority: Option<bool>,
     #[serde(skip)]
     pub(crate) rules: Rules,
     #[serde(skip)]
@@ -85,7 +86,7 @@ impl Default for HistoryConfig {
             expected_nodes: None,
             idempotency_window: Duration::from_secs(120),
             timeout: Duration::from_secs(10),
-            require_majority: false,
+            require_majority: None,
             rules: Rules::all(),
             merge_rules: MergeRules::all(),
         }
@@ -116,13 +117,18 @@ setters! {
     expected_nodes: Option<usize>,
     idempotency_window: Duration,
     timeout: Duration,
-    require_majority: bool,
 }
 
 impl HistoryConfig {
     /// Creates the default options for the history `name`.
     pub fn new(name: impl Into<String>) -> Self {
         Self { name: name.into(), ..Self::default() }
+    }
+
+    /// Sets [this option](Self#structfield.require_majority).
+    #[must_use]
+    pub fn require_majority(self, require_majority: bool) -> Self {
+        Self { require_majority: Some(require_majority), ..self }
     }
 
     /// Checks every option.
@@ -148,7 +154,7 @@ impl HistoryConfig {
     pub(super) fn cache_config(&self) -> CacheConfig {
         let write_mode =
             if self.rules.breaks(Mutation::AsyncAppend) { WriteMode::Async } else { WriteMode::Sync };
-        let loss_policy = match (self.require_majority, self.expected_nodes) {
+        let loss_policy = match (self.require_majority != Some(false), self.expected_nodes) {
             (true, _) if self.rules.breaks(Mutation::EmptyStart) => LossPolicy::Majority,
             // Waits for the replicas that may still be running. If their partition restarted empty, the later merge
             // would give their messages new positions.
@@ -159,11 +165,10 @@ impl HistoryConfig {
             (false, None) => LossPolicy::AnySide,
         };
         let named = CacheConfig::new(CacheKind::Logs.cache_name(&self.name));
-        CacheConfig { merge_rules: self.merge_rules, ..named }
+        CacheConfig { require_majority: self.require_majority, merge_rules: self.merge_rules, ..named }
             .partitions(64)
             .replicas(self.replicas)
             .expected_nodes(self.expected_nodes)
-            .require_majority(self.require_majority)
             .write_mode(write_mode)
             .loss_policy(loss_policy)
             .loss_grace(LOSS_GRACE)

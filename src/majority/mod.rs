@@ -78,6 +78,8 @@ use mandate::FormerVoters;
 pub(crate) use mandate::Mandate;
 pub(crate) use message::{Ballot, Departures};
 use message::{Proposal, Vote};
+#[cfg(feature = "cache")]
+pub(crate) use replacement::REPLACED_AFTER;
 use replacement::{PRESUMED_DEAD_AFTER, Replacement};
 pub(crate) use rules::{VoteMutation, VoteRules};
 use statements::Statements;

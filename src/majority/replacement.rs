@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use crate::runtime::timing::earliest;
 
-/// How long a minority must have been back at the size of the former cluster before it continues.
-const REPLACED_AFTER: Duration = Duration::from_secs(60);
+/// How long a side must have been back at the size of the former cluster before it continues without the absent nodes.
+pub(crate) const REPLACED_AFTER: Duration = Duration::from_secs(60);
 /// How long a minority allows for its absent nodes still running as the majority, on the other side of a split.
 pub(super) const PRESUMED_DEAD_AFTER: Duration = Duration::from_secs(3600);
 

@@ -163,6 +163,7 @@ impl Outgoing {
     pub(crate) async fn call(self, timeout: Duration) -> Result<Answered, CallError> {
         let driver = self.driver.clone();
         let deadline = Instant::now() + timeout.min(FOREVER);
+        self.check_majority()?;
         let sequencer = self.sequencer();
         if timeout_at(deadline, sequencer.outbox().turn()).await.is_err() {
             return Err(self.outbox_is_full());
@@ -303,6 +304,7 @@ impl Outgoing {
             let since = self.client.lookups.mark();
             if was_refused {
                 self.check_shutdown(place.refused_for())?;
+                self.check_majority()?;
                 *pauses = pauses.saturating_add(1);
                 sleep(back_off(*pauses)).await;
             }
@@ -350,6 +352,14 @@ impl Outgoing {
             return Err(self.not_served());
         }
         Ok(())
+    }
+
+    /// Fails a call while this node serves the name and lacks its majority, so that the caller can turn to another node.
+    /// A one-way message has no caller to tell, and waits.
+    fn check_majority(&self) -> Result<(), CallError> {
+        let is_refused =
+            self.purpose != Purpose::Tell && self.host().is_some_and(|host| host.lacks_majority());
+        if is_refused { Err(CallError::NoOwner) } else { Ok(()) }
     }
 
     /// Returns `true` if the call should wait although no node serves its name. The server may be restarting; if not,

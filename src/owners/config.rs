@@ -19,7 +19,7 @@ pub struct ServiceConfig {
     pub(crate) idle_timeout: Duration,
     pub(super) takeover_delay: Duration,
     pub(super) minority_grace: Duration,
-    pub(super) require_majority: bool,
+    require_majority: Option<bool>,
     pub(crate) rules: Rules,
 }
 
@@ -34,7 +34,7 @@ impl ServiceConfig {
             idle_timeout: Duration::from_secs(120),
             takeover_delay: Duration::from_secs(4),
             minority_grace: Duration::from_secs(10),
-            require_majority: false,
+            require_majority: None,
             rules: Rules::all(),
         }
     }
@@ -86,20 +86,33 @@ impl ServiceConfig {
         Self { takeover_delay, ..self }
     }
 
-    /// Sets how long nodes outside the majority wait before they presume the others dead and take over all partitions.
-    /// Choose more than the longest network split in which no partition may have two owners.
+    /// Sets how long an absent node keeps its vote. With `require_majority(false)`, it is also how long nodes outside
+    /// the majority wait before they presume the others dead and take over all partitions. Choose more than the longest
+    /// network split in which no partition may have two owners.
     ///
     /// Range: `takeover_delay` to 7 days. Default: 10 s.
     pub fn minority_grace(self, minority_grace: Duration) -> Self {
         Self { minority_grace, ..self }
     }
 
-    /// Forbids the takeover after `minority_grace`. The survivors of crashes then own nothing until the others have
-    /// restarted, or until [`Muster::accept_loss`](crate::Muster::accept_loss).
+    /// Sets what nodes outside the [majority](crate::guide::failures#the-majority) do.
     ///
-    /// Default: `false`.
+    /// By default they own nothing and refuse calls, until the absent nodes return, restart or are
+    /// [replaced](crate::guide::failures#recovering-without-a-majority). With `true` they never accept replacements, and
+    /// wait for [`Muster::accept_loss`](crate::Muster::accept_loss) instead. With `false` they take over all partitions
+    /// after `minority_grace`, so a partition can have an owner on each side of a split.
     pub fn require_majority(self, require_majority: bool) -> Self {
-        Self { require_majority, ..self }
+        Self { require_majority: Some(require_majority), ..self }
+    }
+
+    /// Returns `true` unless a minority takes over after `minority_grace`.
+    pub(super) fn needs_majority(&self) -> bool {
+        self.require_majority != Some(false)
+    }
+
+    /// Returns `true` if a minority takes over once new nodes have replaced the absent ones.
+    pub(super) fn accepts_replacements(&self) -> bool {
+        self.require_majority != Some(true)
     }
 
     /// Marks the options as those of actors, whose names are separate from those of partitioned services.

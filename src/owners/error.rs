@@ -38,8 +38,12 @@ pub enum CallError {
         /// The name that was asked for.
         service: String,
     },
-    /// The partition had no reachable owner until the timeout.
-    #[error("the call did not run: its partition had no reachable owner in time")]
+    /// The partition had no reachable owner until the timeout, or this node is outside the
+    /// [majority](crate::guide::failures#the-majority).
+    #[error(
+        "the call did not run: its partition had no reachable owner in time, or this node is outside the majority; a \
+         retry may succeed"
+    )]
     NoOwner,
     /// The key cannot be encoded.
     #[error("the call did not run: {0}")]

@@ -109,7 +109,7 @@ impl Services {
                 reasons.push(Reason::CacheNoSpareVoter { cache: name.control() });
             }
             let awaits_scope = host.table.lock().awaits_scope();
-            if awaits_scope || (host.config.require_majority && host.roster.lock().is_minority()) {
+            if awaits_scope || (host.config.needs_majority() && host.roster.lock().is_minority()) {
                 reasons.push(Reason::ServiceMinority { service: name.text.to_string() });
             }
         }

@@ -186,6 +186,17 @@ impl Host {
         table.is_last() && !table.is_cut_off()
     }
 
+    /// Returns `true` if the service needs a majority, and this node has lost it or has started without it.
+    pub(super) fn lacks_majority(&self) -> bool {
+        let table = self.table.lock();
+        let has_lost_it = table.facts().minority && !table.facts().missing.is_empty();
+        let awaits_scope = table.awaits_scope();
+        drop(table);
+        // The table learns of `accept_loss` a moment after the roster.
+        (has_lost_it && self.config.needs_majority() && self.roster.lock().is_minority())
+            || (awaits_scope && self.driver.majority.minority().is_some())
+    }
+
     /// Makes the tasks that wait for the partition in [`Host::until`] check the table again.
     pub(super) fn wake(&self, partition: u32) {
         if let Some(changed) = self.table_changed.get(partition as usize) {

@@ -278,11 +278,11 @@ impl Watcher {
     }
 }
 
-/// Returns `true` if nodes outside the scope's view may serve. With `require_majority`, that includes those which a
-/// replaced minority has given up.
+/// Returns `true` if nodes outside the scope's view may serve. With `require_majority(true)`, that includes those which
+/// a replaced minority has given up.
 fn may_miss_owners(host: &Host) -> bool {
     let is_unvoted = || host.driver.view_and_side().1.mandate != Mandate::Voted;
-    host.driver.misses_nodes() || (host.config.require_majority && is_unvoted())
+    host.driver.misses_nodes() || (!host.config.accepts_replacements() && is_unvoted())
 }
 
 /// Returns `true` while `peer` is a member that is reached over `route`.

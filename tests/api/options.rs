@@ -101,10 +101,14 @@ fn a_switch_is_read_in_its_usual_forms() {
     let off = json!([false, "false", " FALSE", "no", "Off", "0", 0, { "$text": "false" }]);
     for (forms, expected) in [(on, true), (off, false)] {
         for form in forms.as_array().unwrap() {
-            assert_eq!(read(form).unwrap().require_majority, expected, "{form}");
+            assert_eq!(read(form).unwrap().require_majority, Some(expected), "{form}");
         }
     }
-    for wrong in [json!(""), json!("ture"), json!(2), json!(-1), Value::Null] {
+    for unset in [json!(""), json!("none"), Value::Null] {
+        assert_eq!(read(&unset).unwrap(), CacheConfig::default(), "{unset}");
+    }
+    assert!(!serde_json::to_string(&CacheConfig::default()).unwrap().contains("require_majority"));
+    for wrong in [json!("ture"), json!(2), json!(-1)] {
         let error = read(&wrong).unwrap_err().to_string();
         assert!(error.contains("expected true or false"), "{wrong}: {error}");
     }

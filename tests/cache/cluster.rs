@@ -18,6 +18,11 @@ pub fn config() -> CacheConfig {
     CacheConfig::new("users").partitions(32)
 }
 
+/// The same, but all sides of a split keep serving.
+pub fn lenient() -> CacheConfig {
+    config().require_majority(false)
+}
+
 pub async fn open(muster: &Muster, config: &CacheConfig) -> Cache {
     muster.cache(config.clone()).await.expect("opens")
 }

@@ -174,7 +174,7 @@ async fn a_slow_hand_over_does_not_extend_a_life() {
 #[tokio::test(start_paused = true)]
 async fn neither_an_expired_value_nor_its_predecessor_returns_in_a_merge() {
     for writer in 0..2 {
-        let (network, nodes, all) = staggered(&["a", "b"], &small()).await;
+        let (network, nodes, all) = staggered(&["a", "b"], &small().require_majority(false)).await;
         fill(&all[0], 8, "v").await;
         split(&network, &nodes, &["a"], &["b"]).await;
         fill(&all[writer].with(CallOptions::new().ttl(SECOND)), 8, "brief").await;

@@ -131,7 +131,7 @@ async fn vanish(network: &Network, names: &[&str], (nodes, all): (&mut Vec<Muste
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn three_of_five_nodes_vanish_and_the_cache_continues_when_one_has_restarted() {
-    let config = config().partitions(16).loss_grace(GRACE);
+    let config = lenient().partitions(16).loss_grace(GRACE);
     let (network, mut nodes, mut all) = five_nodes(&config).await;
     vanish(&network, &["a", "b", "c"], (&mut nodes, &mut all)).await;
     sleep(2 * GRACE).await;
@@ -148,7 +148,7 @@ async fn three_of_five_nodes_vanish_and_the_cache_continues_when_one_has_restart
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_lone_survivor_that_has_grown_again_continues_after_the_next_loss() {
-    let (network, config) = (Network::new(), config().partitions(32).loss_grace(GRACE));
+    let (network, config) = (Network::new(), lenient().partitions(32).loss_grace(GRACE));
     let mut nodes = Vec::from(cluster(&network, ["a", "b"]).await);
     let mut all = open_all(&nodes, &config).await;
     vanish(&network, &["a"], (&mut nodes, &mut all)).await;
@@ -168,7 +168,7 @@ async fn a_lone_survivor_that_has_grown_again_continues_after_the_next_loss() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn after_the_grace_period_only_the_majority_side_of_a_split_continues() {
-    let config = config().partitions(16).loss_grace(GRACE);
+    let config = lenient().partitions(16).loss_grace(GRACE);
     let (network, mut nodes, mut all) = five_nodes(&config).await;
     split(&network, &nodes, &["a", "b", "c"], &["d", "e"]).await;
     assert!(losses(&all) == 0 && !all[0].readiness().is_ready());

@@ -170,7 +170,12 @@ async fn a_delete_wins_across_a_change_of_primary() {
         if fault == "split" && config.expected_nodes.is_some() {
             continue;
         }
-        let (network, nodes, all) = three_nodes(config).await;
+        let (network, nodes, all) = three_nodes(&if fault == "split" {
+            config.clone().require_majority(false)
+        } else {
+            config.clone()
+        })
+        .await;
         let (primary, others) = around(&all, "k");
         let at = all.iter().position(|cache| name(cache) == primary).unwrap();
         if fault == "split" {
@@ -197,7 +202,7 @@ async fn a_delete_wins_over_a_load_across_a_split() {
     let cases =
         [(0, "touch"), (1, "remove"), (1, "drain"), (0, "clear"), (0, "remove"), (1, "clear"), (1, "touch")];
     for (loader, how) in sized(3, cases) {
-        let (network, mut nodes, mut all) = three_nodes(&config().partitions(1)).await;
+        let (network, mut nodes, mut all) = three_nodes(&lenient().partitions(1)).await;
         let (primary, others) = around(&all, "k");
         let lone = all.iter().find(|cache| name(cache) == primary).unwrap();
         let sides: [KeyValue<u8, i64>; 2] = [lone, &others[0]].map(|it| it.keyvalue("rows").unwrap());

@@ -6,6 +6,7 @@ mod actors;
 mod atomic;
 mod bad_input;
 mod cluster;
+mod defaults;
 mod documents;
 mod expiry;
 mod faults;

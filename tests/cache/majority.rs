@@ -1,4 +1,4 @@
-//! The majority of a network split wins, and `require_majority` keeps the minority from writing.
+//! The majority of a network split wins with `require_majority(false)`, and `true` keeps the minority from writing.
 //!
 //! Each test cuts off every node in turn, because the nodes' epochs start from their incarnations.
 
@@ -82,7 +82,7 @@ impl Split {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_majority_reads_nothing_stale_and_loses_no_increment_through_a_heal() {
     for (cut_off, expected_nodes) in [(0, None), (1, None), (2, None), (2, Some(3))] {
-        let split = Split::prepare(config().expected_nodes(expected_nodes), cut_off).await;
+        let split = Split::prepare(lenient().expected_nodes(expected_nodes), cut_off).await;
         split.cut().await;
         fill(&split.majority, KEYS, "new").await;
         let counts = Arc::new([const { AtomicUsize::new(0) }; KEYS]);
@@ -106,7 +106,7 @@ async fn the_majority_reads_nothing_stale_and_loses_no_increment_through_a_heal(
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_node_that_has_regained_the_majority_reads_nothing_stale() {
     for (cut_off, alone) in NAMES.into_iter().enumerate() {
-        let split = Split::prepare(config(), cut_off).await;
+        let split = Split::prepare(lenient(), cut_off).await;
         split.cut().await;
         fill(&split.majority, KEYS, "new").await;
         let keys = split.held_by_minority(0..KEYS);
@@ -130,7 +130,7 @@ async fn a_node_that_has_regained_the_majority_reads_nothing_stale() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_crash_during_the_merge_loses_no_increment_of_the_returning_node() {
     for (crashes, survivor, pause) in [("b", 2, 0), ("c", 1, 20), ("b", 2, 50)] {
-        let split = Split::prepare(config().partitions(16), 0).await;
+        let split = Split::prepare(lenient().partitions(16), 0).await;
         split.cut().await;
         let keys: Vec<String> =
             split.held_by_minority(1000..1040).iter().map(|key| format!("user:{key}")).collect();
@@ -161,7 +161,7 @@ async fn a_crash_during_the_merge_loses_no_increment_of_the_returning_node() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_majority_wins_a_split_that_begins_while_partitions_move() {
     for (returning, alone, pause) in [(1, "a", 20), (0, "b", 40), (1, "c", 40), (2, "a", 60)] {
-        let first = Split::prepare(config().partitions(8), returning).await;
+        let first = Split::prepare(lenient().partitions(8), returning).await;
         first.cut().await;
         for (from, to) in [("a", "b"), ("b", "a"), ("a", "c"), ("c", "a"), ("b", "c"), ("c", "b")] {
             first.network.delay(from, to, Duration::from_millis(19)..Duration::from_millis(20));
@@ -188,7 +188,7 @@ async fn the_majority_wins_a_split_that_begins_while_partitions_move() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn new_nodes_do_not_make_a_minority_win() {
     for (cut_off, alone) in NAMES.into_iter().enumerate() {
-        let config = config().partitions(8).replicas(3).loss_policy(LossPolicy::AnySide);
+        let config = lenient().partitions(8).replicas(3).loss_policy(LossPolicy::AnySide);
         let mut split = Split::prepare(config.clone(), cut_off).await;
         split.cut().await;
         for new in ["x", "y"] {
@@ -241,7 +241,7 @@ async fn a_restart_across_the_split_does_not_make_a_minority_win() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn equal_counters_of_both_sides_are_reported_as_conflicts() {
     for cut_off in 0..3 {
-        let (split, reported) = (Split::prepare(config(), cut_off).await, Arc::new(AtomicUsize::new(0)));
+        let (split, reported) = (Split::prepare(lenient(), cut_off).await, Arc::new(AtomicUsize::new(0)));
         for (cache, reported) in split.all.iter().zip(std::iter::repeat(reported.clone())) {
             cache.on_conflict(move |_, _| _ = reported.fetch_add(1, Ordering::Relaxed));
         }
@@ -266,7 +266,7 @@ async fn equal_counters_of_both_sides_are_reported_as_conflicts() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_majoritys_deletes_win_and_the_minoritys_touches_are_reported() {
     for cut_off in 0..3 {
-        let split = Split::prepare(config(), cut_off).await;
+        let split = Split::prepare(lenient(), cut_off).await;
         let (reported, ttl) = (Arc::new(AtomicUsize::new(0)), Duration::from_secs(600));
         for cache in &split.all {
             let reported = reported.clone();
@@ -298,7 +298,7 @@ async fn a_full_cache_keeps_both_sides_deletes_and_new_keys() {
     let filler =
         |side: usize, i: usize| -> Record { record![format!("filler:{side}:{i}"), "x".repeat(4000)] };
     for cut_off in if cfg!(debug_assertions) { 2..3 } else { 0..3 } {
-        let config = config().partitions(8).max_record_len(4096).max_memory(Some(1 << 20));
+        let config = lenient().partitions(8).max_record_len(4096).max_memory(Some(1 << 20));
         let split = Split::prepare(config, cut_off).await;
         split.cut().await;
         let (ours, theirs): (Vec<_>, Vec<_>) =
@@ -344,12 +344,12 @@ async fn a_full_cache_keeps_both_sides_deletes_and_new_keys() {
 // Catches: a node that starts alone and deposes the cluster's primaries, because it is the youngest
 #[tokio::test(start_paused = true)]
 async fn a_node_that_has_started_alone_is_the_minority() {
-    let (network, mut nodes, mut all) = three_nodes(&config()).await;
+    let (network, mut nodes, mut all) = three_nodes(&lenient()).await;
     fill(&all[0], KEYS, "cluster").await;
     sleep(Duration::from_secs(1)).await;
     NAMES.into_iter().for_each(|name| network.cut("0", name));
     nodes.push(start(&network, "0").await);
-    all.push(open(&nodes[3], &config()).await);
+    all.push(open(&nodes[3], &lenient()).await);
     ready(&all[3..]).await;
     fill(&all[3], 2 * KEYS, "alone").await;
     heal(&network, &nodes, &all).await;
@@ -382,7 +382,7 @@ async fn require_majority_refuses_the_minoritys_calls_until_the_heal() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn require_majority_follows_a_rolling_restart_a_scale_out_and_drains() {
-    let (network, mut nodes, mut all) = three_nodes(&config()).await;
+    let (network, mut nodes, mut all) = three_nodes(&lenient()).await;
     let strict = config().require_majority(true);
     fill(&all[0], KEYS, "v").await;
     for (leaves, joins) in
@@ -427,7 +427,7 @@ async fn the_survivors_of_crashes_write_again_once_the_operator_accepts_the_loss
 async fn it_is_not_safe_to_restart_the_last_node_that_expected_nodes_needs() {
     let network = Network::new();
     let mut nodes = Vec::from(cluster(&network, ["a", "b", "c", "d", "e"]).await);
-    let mut all = open_all(&nodes, &config().expected_nodes(Some(5))).await;
+    let mut all = open_all(&nodes, &lenient().expected_nodes(Some(5))).await;
     for name in ["a", "b"] {
         eventually("a restart is safe", || nodes[0].health().safe_to_restart.ok).await;
         nodes[0].graceful_shutdown(WATCHDOG).await.unwrap();
@@ -501,7 +501,7 @@ async fn a_drain_waits_while_the_others_need_the_node_for_their_majority() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_rollout_during_a_split_leaves_a_majority_after_the_heal() {
     for successors in [&["d", "e"][..], &["d", "e", "f", "g"]] {
-        let config = config().partitions(8);
+        let config = lenient().partitions(8);
         let split = Split::prepare(config.clone(), 2).await;
         split.cut().await;
         let Split { network, mut nodes, mut all, .. } = split;
@@ -527,7 +527,7 @@ async fn a_rollout_during_a_split_leaves_a_majority_after_the_heal() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_rollout_in_the_second_hour_of_a_split_keeps_the_minoritys_new_keys() {
-    let config = config().partitions(8);
+    let config = lenient().partitions(8);
     let split = Split::prepare(config.clone(), 2).await;
     split.cut().await;
     let written = split.held_by_minority(KEYS..2 * KEYS);
@@ -555,13 +555,13 @@ async fn a_rollout_in_the_second_hour_of_a_split_keeps_the_minoritys_new_keys() 
 // Catches: a majority that has purged more deletes than it can list, and takes every new key for a deleted one
 #[tokio::test(start_paused = true)]
 async fn many_deletes_and_a_rollout_keep_the_minoritys_new_keys() {
-    delete_many_during_a_split(config().partitions(1).tombstone_ttl(Duration::from_secs(2))).await;
+    delete_many_during_a_split(lenient().partitions(1).tombstone_ttl(Duration::from_secs(2))).await;
 }
 
 // Catches: the same with a memory limit, which only the tombstones reach
 #[tokio::test(start_paused = true)]
 async fn many_deletes_keep_the_minoritys_new_keys_within_max_memory() {
-    delete_many_during_a_split(config().partitions(1).max_record_len(4096).max_memory(Some(64 << 10))).await;
+    delete_many_during_a_split(lenient().partitions(1).max_record_len(4096).max_memory(Some(64 << 10))).await;
 }
 
 async fn delete_many_during_a_split(config: CacheConfig) {
@@ -605,7 +605,7 @@ async fn a_rollout_of_the_minority_keeps_its_records() {
 
 /// Replaces two cut-off nodes of five while the majority purges unrelated deletes, and heals one link in each `pause`.
 async fn records_after_a_rollout_of_the_minority(successors: &[&str], pause: Duration) -> usize {
-    let config = config().tombstone_ttl(Duration::from_secs(2));
+    let config = lenient().tombstone_ttl(Duration::from_secs(2));
     let network = Network::new();
     network.rule("*", "*", Fault::Delay(Duration::from_millis(1)..Duration::from_millis(2)));
     let mut nodes = Vec::from(cluster(&network, ["a", "b", "c", "d", "e"]).await);
@@ -643,7 +643,7 @@ async fn records_after_a_rollout_of_the_minority(successors: &[&str], pause: Dur
 // Catches: a cut-off node that takes itself for the last one, and discards what it has acknowledged
 #[tokio::test(start_paused = true)]
 async fn a_graceful_shutdown_during_a_short_split_waits_for_the_heal() {
-    let split = Split::prepare(config().partitions(8), 0).await;
+    let split = Split::prepare(lenient().partitions(8), 0).await;
     split.cut().await;
     shut_down_before_the_heal(split).await;
 }
@@ -651,7 +651,7 @@ async fn a_graceful_shutdown_during_a_short_split_waits_for_the_heal() {
 // Catches: the same behind a stopped proxy, whose refusals look like crashes
 #[tokio::test(start_paused = true)]
 async fn a_graceful_shutdown_waits_for_nodes_that_refuse_dials() {
-    let split = Split::prepare(config().partitions(8), 0).await;
+    let split = Split::prepare(lenient().partitions(8), 0).await;
     split.network.refuse_between(&["a"], &["b", "c"]);
     sleep(Duration::from_secs(4)).await;
     shut_down_before_the_heal(split).await;
@@ -676,7 +676,7 @@ async fn shut_down_before_the_heal(split: Split) {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_graceful_shutdown_fails_if_its_data_may_be_needed_across_a_split() {
     for (deletes, has_crashed) in [(false, false), (true, false), (false, true), (true, true)] {
-        let split = Split::prepare(config().partitions(8), 2).await;
+        let split = Split::prepare(lenient().partitions(8), 2).await;
         match has_crashed {
             true => ["a", "b"].into_iter().for_each(|name| split.network.crash(name)),
             false => split.cut().await,
@@ -701,7 +701,7 @@ async fn a_graceful_shutdown_fails_if_its_data_may_be_needed_across_a_split() {
 async fn counters_that_the_majority_has_restarted_are_added_up_at_the_heal() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c", "d", "e"]).await;
-    let all = open_all(&nodes, &config().partitions(64).tombstone_ttl(Duration::from_secs(1))).await;
+    let all = open_all(&nodes, &lenient().partitions(64).tombstone_ttl(Duration::from_secs(1))).await;
     let (cache, conflicts) = (&all[4], Arc::new(AtomicUsize::new(0)));
     for (cache, conflicts) in all.iter().zip(std::iter::repeat(conflicts.clone())) {
         cache.on_conflict(move |_, loser| {
@@ -745,7 +745,7 @@ async fn counters_that_the_majority_has_restarted_are_added_up_at_the_heal() {
 async fn restarted_counters_are_added_up_although_the_minority_has_reconfigured() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c", "d", "e"]).await;
-    let all = open_all(&nodes, &config().partitions(64)).await;
+    let all = open_all(&nodes, &lenient().partitions(64)).await;
     let add = async |cache: &Cache, key: i64, delta| cache.increment_field(record![key, 0], 1, delta).await;
     for key in 0..200 {
         add(&all[4], key, 1).await.unwrap();
@@ -778,7 +778,7 @@ async fn restarted_counters_are_added_up_although_the_minority_has_reconfigured(
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_minoritys_deletes_outlast_a_split_that_is_longer_than_tombstone_ttl() {
     for table in [Table::Set, Table::Bag] {
-        let config = config().partitions(8).table(table).tombstone_ttl(Duration::from_secs(2));
+        let config = lenient().partitions(8).table(table).tombstone_ttl(Duration::from_secs(2));
         let split = Split::prepare(config, 2).await;
         split.cut().await;
         let (minority, deleted) = (&split.minority, split.held_by_minority(0..KEYS));
@@ -859,7 +859,7 @@ async fn a_cache_that_each_side_opens_by_itself_belongs_to_the_majority() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn one_broken_link_loses_no_acknowledged_increment() {
     for (replicas, ends) in [(2, ["a", "b"]), (2, ["b", "c"]), (1, ["a", "c"])] {
-        let split = Split::prepare(config().partitions(8).replicas(replicas), 0).await;
+        let split = Split::prepare(lenient().partitions(8).replicas(replicas), 0).await;
         let count = |cache: Cache, key: i64| async move {
             let (cache, mut acknowledged) = (with_timeout(&cache, Duration::from_millis(500)), Vec::new());
             let end = Instant::now() + Duration::from_secs(20);
@@ -887,7 +887,7 @@ async fn one_broken_link_loses_no_acknowledged_increment() {
 #[tokio::test(start_paused = true)]
 async fn a_primary_behind_a_link_that_fails_in_one_direction_serves_nothing_stale() {
     for (from, to) in [("a", "c"), ("c", "a")] {
-        let split = Split::prepare(config().partitions(8), 0).await;
+        let split = Split::prepare(lenient().partitions(8), 0).await;
         split.network.cut_one_way(from, to);
         sleep(Duration::from_secs(10)).await;
         fill(&split.majority, KEYS, "new").await;
@@ -903,7 +903,7 @@ async fn a_primary_behind_a_link_that_fails_in_one_direction_serves_nothing_stal
 // Catches: a loss policy that waits for an agreed view although no node reaches the missing owner
 #[tokio::test(start_paused = true)]
 async fn a_crashed_owner_is_given_up_while_a_link_between_survivors_is_broken() {
-    let (network, config) = (Network::new(), config().partitions(16).replicas(1));
+    let (network, config) = (Network::new(), lenient().partitions(16).replicas(1));
     let nodes = cluster(&network, ["a", "b", "c", "d", "e"]).await;
     let all = open_all(&nodes, &config).await;
     fill(&all[0], KEYS, "old").await;

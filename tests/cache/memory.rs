@@ -256,7 +256,7 @@ async fn tombstones_make_way_for_records() {
 // Catches: freeing a tombstone that the other side of a split needs, and refusing puts for a node that never returns.
 #[tokio::test(start_paused = true)]
 async fn a_full_partition_undoes_no_delete_in_a_split() {
-    let (network, nodes, all) = three_nodes(&small_partition()).await;
+    let (network, nodes, all) = three_nodes(&small_partition().require_majority(false)).await;
     let (primary, others) = around(&all, "k");
     let lone = all.iter().find(|cache| name(cache) == primary).unwrap();
     fill(lone, 2, "v").await;

@@ -97,7 +97,7 @@ async fn the_older_majority_wins_after_its_minority_has_met_the_younger_cluster(
 // Catches: a younger cluster that has purged tombstones, and so drops the keys of the older cluster's minority.
 #[tokio::test(start_paused = true)]
 async fn an_older_minority_keeps_its_keys_in_a_younger_cluster() {
-    let config = config().partitions(8).tombstone_ttl(SECOND);
+    let config = lenient().partitions(8).tombstone_ttl(SECOND);
     let network = Network::new();
     add_latency(&network);
     let mut nodes = Vec::from(cluster(&network, ["a", "c"]).await);
@@ -184,7 +184,7 @@ async fn with_require_majority_a_replaced_minority_continues_once_all_absent_nod
 
 /// Starts a cluster, and a node with data that cannot reach it. Returns the lone node last.
 async fn cluster_and_lone_node() -> (Network, Vec<Muster>, Cache, Muster) {
-    let config = config().partitions(8);
+    let config = lenient().partitions(8);
     let (network, nodes, mut all) = three_nodes(&config).await;
     network.rule("*", "*", Fault::Delay(Duration::from_millis(10)..Duration::from_millis(20)));
     for other in ["a", "b", "c"] {

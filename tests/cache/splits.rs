@@ -1,5 +1,5 @@
-//! The cache under network partitions: which side keeps serving, how replicas merge afterwards, and how lost
-//! writes are reported.
+//! The cache under network partitions, with `require_majority(false)`: which side keeps serving, how replicas merge
+//! afterwards, and how lost writes are reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -35,7 +35,7 @@ fn losers(all: &[Cache]) -> Arc<Mutex<Vec<Loser>>> {
 /// new primary, and the caller sees only the success.
 #[tokio::test(start_paused = true)]
 async fn a_write_whose_primary_was_replaced_is_retried_within_its_deadline() {
-    let (network, nodes, all) = three_nodes(&config().replicas(3)).await;
+    let (network, nodes, all) = three_nodes(&lenient().replicas(3)).await;
     let keys: Vec<String> = (0..20).map(|nth| key_with_primary(&all[0], "a", nth)).collect();
     for key in &keys {
         all[0].put(record![key.as_str(), "before"]).await.unwrap();
@@ -84,7 +84,7 @@ async fn a_write_whose_primary_was_replaced_is_retried_within_its_deadline() {
 #[tokio::test(start_paused = true)]
 async fn a_non_idempotent_write_is_not_retried_and_its_outcome_is_unknown() {
     use muster_router::cache::Table;
-    let (network, nodes, all) = three_nodes(&config().replicas(3).table(Table::DuplicateBag)).await;
+    let (network, nodes, all) = three_nodes(&lenient().replicas(3).table(Table::DuplicateBag)).await;
     let key = key_with_primary(&all[0], "a", 0);
     network.cut("a", "b");
     network.cut("a", "c");
@@ -104,7 +104,7 @@ async fn a_non_idempotent_write_is_not_retried_and_its_outcome_is_unknown() {
 
 #[tokio::test(start_paused = true)]
 async fn accept_loss_is_the_way_out_when_too_few_owners_are_left() {
-    let (network, mut nodes, mut all) = three_nodes(&config().replicas(3).partitions(4)).await;
+    let (network, mut nodes, mut all) = three_nodes(&lenient().replicas(3).partitions(4)).await;
     fill(&all[0], 100, "v").await;
     ready(&all).await;
     eventually("all records on every replica", || all.iter().all(|cache| local_len(cache) == 100)).await;
@@ -152,7 +152,7 @@ async fn accept_loss_is_the_way_out_when_too_few_owners_are_left() {
 
 #[tokio::test(start_paused = true)]
 async fn expected_nodes_refuses_sync_writes_on_a_side_that_is_no_majority() {
-    let (network, nodes, all) = three_nodes(&config().replicas(3).expected_nodes(Some(3))).await;
+    let (network, nodes, all) = three_nodes(&lenient().replicas(3).expected_nodes(Some(3))).await;
     fill(&all[0], 100, "before").await;
     let on_a: Vec<usize> =
         (0..100).filter(|i| primary_of(&all[0], format!("user:{i}")).as_deref() == Some("a")).collect();
@@ -180,7 +180,7 @@ async fn expected_nodes_refuses_sync_writes_on_a_side_that_is_no_majority() {
 async fn expected_nodes_lets_neither_half_write_sync_and_async_goes_on() {
     let network = Network::new();
     let nodes = Vec::from(cluster(&network, ["a", "b"]).await);
-    let all = open_all(&nodes, &config().expected_nodes(Some(2))).await;
+    let all = open_all(&nodes, &lenient().expected_nodes(Some(2))).await;
     fill(&all[0], 50, "v").await;
     split(&network, &nodes, &["a"], &["b"]).await;
     for cache in &all {
@@ -203,7 +203,7 @@ async fn expected_nodes_lets_neither_half_write_sync_and_async_goes_on() {
 #[tokio::test(start_paused = true)]
 async fn expected_nodes_delays_partition_creation_until_a_majority_has_met() {
     let network = Network::new();
-    let config = config().expected_nodes(Some(3));
+    let config = lenient().expected_nodes(Some(3));
     let mut nodes = vec![start(&network, "a").await];
     let mut all = vec![open(&nodes[0], &config).await];
     let error = short_timeout(&all[0]).put(record!["k", 1]).await.unwrap_err();
@@ -223,7 +223,7 @@ async fn expected_nodes_delays_partition_creation_until_a_majority_has_met() {
 async fn each_losing_write_is_reported_once_though_every_replica_offers_it() {
     let network = Network::new();
     let nodes = Vec::from(cluster(&network, ["a", "b", "c", "d"]).await);
-    let all = open_all(&nodes, &config().replicas(4).write_mode(WriteMode::Async)).await;
+    let all = open_all(&nodes, &lenient().replicas(4).write_mode(WriteMode::Async)).await;
     fill(&all[0], 40, "before").await;
     let losers = losers(&all);
     split(&network, &nodes, &["a", "b"], &["c", "d"]).await;
@@ -259,7 +259,7 @@ async fn each_losing_write_is_reported_once_though_every_replica_offers_it() {
 // Catches: a session that keeps its highest version instead of its latest write.
 #[tokio::test(start_paused = true)]
 async fn a_session_on_both_sides_of_a_split_never_sees_its_older_write() {
-    let (network, nodes, all) = three_nodes(&config().write_mode(WriteMode::Async)).await;
+    let (network, nodes, all) = three_nodes(&lenient().write_mode(WriteMode::Async)).await;
     fill(&all[0], 120, "v").await;
     ready(&all).await;
     let is_at_c = |i: usize| {
@@ -299,7 +299,7 @@ async fn a_session_on_both_sides_of_a_split_never_sees_its_older_write() {
 #[tokio::test(start_paused = true)]
 async fn measured_writes_that_missed_purged_tombstones_lose_and_are_reported() {
     let brief = Duration::from_secs(2);
-    let config = config().write_mode(WriteMode::Async).tombstone_ttl(brief);
+    let config = lenient().write_mode(WriteMode::Async).tombstone_ttl(brief);
     let (network, nodes, all) = three_nodes(&config).await;
     fill(&all[0], 120, "v").await;
     ready(&all).await;
@@ -362,7 +362,7 @@ async fn in_a_bag_a_delete_overridden_by_a_concurrent_put_is_reported() {
     for table in [Table::Bag, Table::DuplicateBag] {
         let network = Network::new();
         let nodes = Vec::from(cluster(&network, ["a", "b"]).await);
-        let all = open_all(&nodes, &config().table(table)).await;
+        let all = open_all(&nodes, &lenient().table(table)).await;
         fill(&all[0], 40, "before").await;
         let losers = losers(&all);
         split(&network, &nodes, &["a"], &["b"]).await;

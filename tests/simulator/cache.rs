@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use muster_router::testing::cache::{Failure, Kind, Options, Report, Tally, draw_zones, run};
+use muster_router::testing::cache::{Failure, Kind, Options, Report, Tally, draw_majority, draw_zones, run};
 
 use crate::runner::{self, Failed, Passed, Seeded, number, sized};
 
@@ -40,8 +40,9 @@ fn with_log(failure: &Failure) -> String {
 
 #[test]
 fn no_schedule_violates_a_guarantee() {
-    let reports =
-        runner::sweep("cache::no_schedule", sized(15_000, 1_000_000), 1, |seed| options(draw_zones(seed)));
+    let reports = runner::sweep("cache::no_schedule", sized(15_000, 1_000_000), 1, |seed| {
+        options(draw_majority(draw_zones(seed)))
+    });
     let mut tally = Tally::default();
     let mut kinds: BTreeMap<Kind, u64> = BTreeMap::new();
     for report in &reports {
@@ -128,7 +129,7 @@ fn a_returning_strong_primary_ends_its_old_streams() {
 fn survey() {
     let (first, runs) = (number("SIM_SEED").unwrap_or(1), number("SIM_RUNS").unwrap_or(1_000));
     let mut broken: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-    for seed in (first..first + runs).map(draw_zones) {
+    for seed in (first..first + runs).map(draw_zones).map(draw_majority) {
         if let Err(failed) = options(seed).run(false) {
             println!("seed {seed}: {}", failed.violation);
             if number("SIM_LOG").is_some() {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_router::cache::{CacheConfig, LossPolicy, Term};
-use muster_router::testing::cache::{Harness, KeyOp, Outcome, Rules};
+use muster_router::testing::cache::{Harness, KeyOp, Outcome, Rules, majority_of};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 
@@ -39,20 +39,25 @@ pub(crate) fn apply(
 
 /// Runs both splits and the heal. Returns `true` if the second one had a majority.
 pub(crate) fn run(seed: u64, rules: Rules) -> Result<bool, Violation> {
-    split_twice(seed, rules, false)
+    split_twice(seed, rules, Some(false))
 }
 
-/// Like [`run`], for a cache with `require_majority`.
+/// Like [`run`], for a cache that needs a majority.
 pub(crate) fn run_strict(seed: u64, rules: Rules) -> Result<bool, Violation> {
-    split_twice(seed, rules, true)
+    split_twice(seed, rules, majority_of(seed, true))
 }
 
-fn split_twice(seed: u64, rules: Rules, require_majority: bool) -> Result<bool, Violation> {
+fn split_twice(seed: u64, rules: Rules, require_majority: Option<bool>) -> Result<bool, Violation> {
     let mut random = Random::new(seed);
     let nodes = [3, 3, 4, 5, 5][random.below(5)];
-    let policy = if random.one_in(3) && !require_majority { LossPolicy::AnySide } else { LossPolicy::Auto };
-    let config = CacheConfig::new("majorities").partitions(4).loss_grace(ms(GRACE)).loss_policy(policy);
-    let mut cluster = Harness::new(nodes, config.require_majority(require_majority), rules, seed)?;
+    let policy = if random.one_in(3) && require_majority == Some(false) {
+        LossPolicy::AnySide
+    } else {
+        LossPolicy::Auto
+    };
+    let mut config = CacheConfig::new("majorities").partitions(4).loss_grace(ms(GRACE)).loss_policy(policy);
+    config.require_majority = require_majority;
+    let mut cluster = Harness::new(nodes, config, rules, seed)?;
     apply(&mut cluster, 0, KeyOp::Put(0))?;
     let first = random.below(nodes);
     cluster.set_cut(|a, b| (a == first) != (b == first));
@@ -102,7 +107,7 @@ fn split_twice(seed: u64, rules: Rules, require_majority: bool) -> Result<bool, 
 pub(crate) fn run_restart(seed: u64, rules: Rules) -> Result<(), Violation> {
     let mut random = Random::new(seed);
     let nodes = [3, 5, 5][random.below(3)];
-    let config = CacheConfig::new("restarts").partitions(8).loss_grace(ms(GRACE));
+    let config = CacheConfig::new("restarts").partitions(8).loss_grace(ms(GRACE)).require_majority(false);
     let mut cluster = Harness::new(nodes, config, rules, seed)?;
     apply(&mut cluster, 0, KeyOp::Put(0))?;
     let mut stayers: Vec<usize> = (0..nodes).collect();
@@ -152,7 +157,8 @@ pub(crate) fn run_late_writes(seed: u64, rules: Rules) -> Result<(), Violation> 
 /// Does the same on a link that lags by up to `max_delay` milliseconds.
 pub(crate) fn run_writes_late_by(max_delay: usize, seed: u64, rules: Rules) -> Result<(), Violation> {
     let mut random = Random::new(seed);
-    let mut cluster = Harness::new(2, CacheConfig::new("late").partitions(4), rules, seed)?;
+    let mut cluster =
+        Harness::new(2, CacheConfig::new("late").partitions(4).require_majority(false), rules, seed)?;
     apply(&mut cluster, 1, KeyOp::Put(0))?;
     let delay = random.between(150, max_delay);
     cluster.slow(1, 0, delay as u16)?;
@@ -181,7 +187,8 @@ pub(crate) fn run_writes_late_by(max_delay: usize, seed: u64, rules: Rules) -> R
 /// Cuts one of three nodes off for so short a time that the others, on a slow link, may not have taken their stride.
 pub(crate) fn run_brief_split(seed: u64, rules: Rules) -> Result<(), Violation> {
     let mut random = Random::new(seed);
-    let mut cluster = Harness::new(3, CacheConfig::new("brief").partitions(8), rules, seed)?;
+    let mut cluster =
+        Harness::new(3, CacheConfig::new("brief").partitions(8).require_majority(false), rules, seed)?;
     apply(&mut cluster, 0, KeyOp::Put(0))?;
     let (alone, delay) = (random.below(3), random.between(300, 600) as u16);
     let (here, there) = ((alone + 1) % 3, (alone + 2) % 3);
@@ -216,7 +223,7 @@ pub(crate) fn run_brief_split(seed: u64, rules: Rules) -> Result<(), Violation> 
 
 /// Replaces both nodes of the majority while the third is cut off. After the heal, all must be the majority.
 pub(crate) fn run_rollout(seed: u64, rules: Rules) -> Result<(), Violation> {
-    let config = CacheConfig::new("rollout").partitions(4).loss_grace(ms(60_000));
+    let config = CacheConfig::new("rollout").partitions(4).loss_grace(ms(60_000)).require_majority(false);
     let mut cluster = Harness::new(5, config, rules, seed)?;
     // The node waits until its goodbye has arrived. One that nobody hears is a crash.
     let leave = |cluster: &mut Harness, place| {

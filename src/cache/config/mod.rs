@@ -13,6 +13,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::error::CacheError;
+use super::kind::CacheKind;
 use super::operation::log::MergeRules;
 use super::partition::PartitionId;
 use super::pattern::{PatternError, RecordPattern};
@@ -209,18 +210,20 @@ pub struct CacheConfig {
     /// `None`.
     #[serde(deserialize_with = "input::optional_bytes")]
     pub max_memory: Option<u64>,
-    /// Whether a node outside the [majority](crate::guide::failures#the-majority) refuses writes, and all reads but
-    /// `Local` ones, with [`CacheError::NoQuorum`]. Once all nodes have it set, a network split loses no acknowledged
-    /// `Sync` write or atomic operation, unless a minority is [made the
-    /// majority](crate::guide::failures#recovering-without-a-majority) while the other side still runs. A rolling
-    /// restart can change it.
+    /// What a node outside the [majority](crate::guide::failures#the-majority) does. A rolling restart can change it.
     ///
-    /// A node that reaches none of its seeds is outside the majority, and so can the survivors of crashes be. They wait
-    /// for other nodes, or for [`Muster::accept_loss`](crate::Muster::accept_loss).
+    /// * Unset, it refuses writes, and all reads but `Local` ones, with [`CacheError::NoQuorum`]. A network split then
+    ///   loses no acknowledged `Sync` write or atomic operation. The node continues when the absent nodes return, restart
+    ///   or are [replaced](crate::guide::failures#recovering-without-a-majority).
+    /// * `true` is the same, but never accepts replacements. The node then waits for
+    ///   [`Muster::accept_loss`](crate::Muster::accept_loss).
+    /// * `false` lets it keep serving. Use that only for data that may be lost.
     ///
-    /// Default: `false`.
-    #[serde(deserialize_with = "input::switch")]
-    pub require_majority: bool,
+    /// Unset means `false` with [`LossPolicy::AnySide`], and in a `Strong` cache, which has a majority of its own.
+    ///
+    /// Default: unset, which is not serialized.
+    #[serde(deserialize_with = "input::optional_switch", skip_serializing_if = "Option::is_none")]
+    pub require_majority: Option<bool>,
     /// The rules by which a history's logs in this cache are merged after a network split. Only tests change them, to
     /// disable one rule and check that the fault is detected.
     #[serde(skip)]
@@ -254,7 +257,7 @@ impl Default for CacheConfig {
             max_pending: 1 << 16,
             ttl: None,
             max_memory: None,
-            require_majority: false,
+            require_majority: None,
             merge_rules: MergeRules::all(),
         }
     }
@@ -302,7 +305,6 @@ setters! {
     expected_nodes: Option<usize>,
     loss_policy: LossPolicy,
     loss_grace: Duration,
-    require_majority: bool,
     tombstone_ttl: Duration,
     transfer_rate: u64,
     operation_timeout: Duration,
@@ -331,6 +333,12 @@ impl CacheConfig {
     /// Creates a configuration with the given name and default options.
     pub fn new(name: impl Into<String>) -> Self {
         Self { name: name.into(), ..Self::default() }
+    }
+
+    /// Sets [`CacheConfig::require_majority`](CacheConfig#structfield.require_majority).
+    #[must_use]
+    pub fn require_majority(self, require_majority: bool) -> Self {
+        Self { require_majority: Some(require_majority), ..self }
     }
 
     /// Checks that every option is in range and that the options are consistent with each other.
@@ -447,11 +455,31 @@ impl CacheConfig {
         at_most(record, ("max_partition_bytes", self.max_partition_bytes), fits)
     }
 
+    /// Returns `true` if a node outside the majority refuses calls.
+    #[inline]
+    pub(crate) fn needs_majority(&self) -> bool {
+        self.require_majority
+            .unwrap_or(self.write_mode != WriteMode::Strong && self.loss_policy != LossPolicy::AnySide)
+    }
+
+    /// Returns `true` if a side continues once new nodes have replaced the absent ones.
+    pub(crate) fn accepts_replacements(&self) -> bool {
+        self.require_majority != Some(true)
+    }
+
+    /// Returns `true` if no grace period lets a partition continue without owners that may still be running.
+    pub(crate) fn awaits_absent_owners(&self) -> bool {
+        self.needs_majority() && self.loss_policy == LossPolicy::Auto
+    }
+
     /// Returns `true` if the loss policy lets a partition continue without an operator.
     pub(crate) fn continues_after_loss(&self) -> bool {
         match self.loss_policy {
             LossPolicy::Auto => {
-                self.write_mode != WriteMode::Strong && self.min_copies == 1 && self.expected_nodes.is_none()
+                // The subscribers of a history learn of a loss by a reset, so it need not wait for an operator.
+                let is_unsized =
+                    self.expected_nodes.is_none() || CacheKind::of(&self.name) == CacheKind::Logs;
+                self.write_mode != WriteMode::Strong && self.min_copies == 1 && is_unsized
             }
             LossPolicy::Wait => false,
             LossPolicy::Majority | LossPolicy::AnySide => true,

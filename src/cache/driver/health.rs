@@ -94,7 +94,7 @@ fn check_restart(driver: &Driver, hosted: &HostedCache) -> Option<Reason> {
     if hosted.is_drained() {
         return None;
     }
-    if hosted.config.require_majority
+    if hosted.config.needs_majority()
         && let Some(stalled) = check_majority(hosted).or_else(|| check_owners(hosted))
     {
         return Some(stalled);

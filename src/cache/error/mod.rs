@@ -219,10 +219,10 @@ pub enum CacheError {
         need: usize,
     },
     /// The operation did not start, because too few owners or too few of the `expected_nodes` are reachable, or
-    /// because the cache has `require_majority` set and the node is outside the majority.
+    /// because the node is outside the [majority](crate::guide::failures#the-majority).
     #[error(
-        "no quorum: only {got} of {need} required nodes are reachable; nothing was changed; if the others will not \
-         return, call Muster::accept_loss, or restart the lost voters of a Strong cache"
+        "no quorum: only {got} of {need} required nodes are reachable; nothing was changed, and a retry may succeed; \
+         if the others will not return, call Muster::accept_loss, or restart the lost voters of a Strong cache"
     )]
     NoQuorum {
         /// The number of reachable owners or nodes.

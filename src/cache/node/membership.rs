@@ -2,8 +2,8 @@
 //! split is the majority.
 //!
 //! [`Membership`] combines the handshakes ([`Peers`]), the voters ([`StableView`]), the peers' [`Briefings`] and the
-//! loss policy's [`Waivers`] into the [`Participants`] that the replicas see. It also tells the peers of departures,
-//! because a node that joins has not seen them but may have to take over a partition.
+//! loss policy's [`Waivers`] and [`Replacements`] into the [`Participants`] that the replicas see. It also tells the
+//! peers of departures, because a node that joins has not seen them but may have to take over a partition.
 //!
 //! `replica::split` explains why a primary holds its operations when a peer connects.
 
@@ -15,6 +15,7 @@ use super::foundings::{Founding, Foundings, Ranks};
 use super::message::CacheMessage;
 use super::outbox::Outbox;
 use super::peers::{Hello, PeerUpdate, Peers};
+use super::replacements::Replacements;
 use super::replicas::Replicas;
 use super::settings::Settings;
 use super::tagged::{BallotMessage, Message};
@@ -82,6 +83,7 @@ pub(super) struct Membership {
     briefings: Briefings,
     foundings: Foundings,
     waivers: Waivers,
+    replacements: Replacements,
     told_configs: ToldConfigs,
     /// Set while an input awaits its refresh.
     refresh_due: Option<Duration>,
@@ -98,11 +100,12 @@ impl Membership {
         let Settings { me, config, shard, .. } = settings;
         Self {
             peers: Peers::new(me.clone(), shard.of, opening),
-            stable: StableView::new(me.clone(), config.loss_grace, !config.require_majority),
+            stable: StableView::new(me.clone(), config.loss_grace, config.accepts_replacements()),
             scope_side: Side::default(),
             briefings: Briefings::default(),
             foundings: Foundings::default(),
             waivers: Waivers::default(),
+            replacements: Replacements::default(),
             told_configs: ToldConfigs::default(),
             refresh_due: None,
             participants: Participants::default(),
@@ -173,7 +176,8 @@ impl Membership {
     pub(super) fn poll_timeout(&self) -> Option<Duration> {
         let handshakes = earliest(self.peers.next_wake(), self.foundings.poll_timeout());
         let delays = earliest(self.refresh_due, self.told_configs.poll_timeout());
-        earliest(earliest(handshakes, delays), self.stable.poll_timeout())
+        let absences = earliest(self.stable.poll_timeout(), self.replacements.poll_timeout());
+        earliest(earliest(handshakes, delays), absences)
     }
 
     /// Returns `true` if all partitions have got ahead of a younger cluster since the last refresh.
@@ -185,8 +189,8 @@ impl Membership {
     /// Returns the peers that may still be running, but without which the loss policy lets a partition continue.
     fn given_up(&self, now: Duration, settings: &Settings) -> VecSet<Peer> {
         let policy = settings.config.loss_policy;
-        if settings.config.require_majority && policy == LossPolicy::Auto {
-            return VecSet::new();
+        if settings.config.awaits_absent_owners() {
+            return self.replacements.replaced().cloned().collect();
         }
         let mut given_up: VecSet<Peer> = self.stable.with_fate(Fate::GivenUp).cloned().collect();
         given_up.extend(self.waivers.waived().cloned());
@@ -285,9 +289,10 @@ impl Membership {
         self.peers.handle_not_open(from)
     }
 
-    /// Returns `true` if a timer of the handshakes has expired.
+    /// Returns `true` if a timer of the handshakes or of the replacements has expired.
     pub(super) fn handle_timeout(&mut self, now: Duration) -> bool {
-        self.peers.handle_timeout(now) || self.foundings.poll_timeout().is_some_and(|due| due <= now)
+        let due = earliest(self.foundings.poll_timeout(), self.replacements.poll_timeout());
+        self.peers.handle_timeout(now) || due.is_some_and(|due| due <= now)
     }
 
     /// Records that a link is down. Returns `true` if the handshake with the peer was complete.
@@ -436,7 +441,7 @@ impl Membership {
         self.foundings.admit();
     }
 
-    /// Gives the `live` participants to the stable view and the waivers, and tells the peers of the result.
+    /// Gives the `live` participants to the stable view and the loss policy, and tells the peers of the result.
     /// `is_confirmed` is true if all participants have reported the same ones.
     fn observe_participants(
         &mut self,
@@ -460,8 +465,13 @@ impl Membership {
         if let Some(audience) = self.stable.poll_audience() {
             self.share_departures(&audience, ctx);
         }
+        if settings.config.awaits_absent_owners() && settings.config.accepts_replacements() {
+            let is_owner =
+                |peer: &Peer| ctx.replicas.configs().flat_map(Config::all_owners).any(|owner| owner == peer);
+            self.replacements.handle_members(&self.participants, live, &self.stable, is_owner, ctx.now);
+        }
         self.waivers.handle_members(&self.stable, live);
-        if !self.stable.has_majority() && !settings.config.require_majority {
+        if !self.stable.has_majority() && !settings.config.needs_majority() {
             let all_live = |known: &Config| known.owners.iter().all(|owner| live.contains(owner));
             let has_continued = ctx.replicas.iter().all(|replica| replica.config().is_some_and(all_live));
             let overdue = self.overdue(ctx.now, settings);
@@ -528,7 +538,8 @@ impl Membership {
     /// Returns the voters, and whether this node is among a majority of them.
     fn compute_side(&self, settings: &Settings) -> CacheSide {
         let shortfall_in_cache = self.stable.minority();
-        let mandate = if settings.config.require_majority { self.scope_side.mandate } else { Mandate::Voted };
+        let mandate =
+            if settings.config.accepts_replacements() { Mandate::Voted } else { self.scope_side.mandate };
         CacheSide {
             voters: self.stable.voters().clone(),
             shortfall_in_cache,
@@ -560,7 +571,7 @@ impl Membership {
         let mut named: VecSet<Peer> = ctx.replicas.consensus_voters().into_iter().collect();
         named.extend(owners.filter(|owner| !self.peers.takes_part(owner)).cloned());
         // A node that joins during a split must remember its purges too, because it may be the one that merges.
-        if !ctx.settings.config.require_majority {
+        if ctx.settings.config.accepts_replacements() {
             let given_up: Vec<&Peer> = self.stable.with_fate(Fate::GivenUp).collect();
             named.extend(given_up.into_iter().rev().take(MAX_NAMED_MISSING).cloned());
         }
@@ -587,15 +598,15 @@ impl Membership {
     /// new voters may include none of the nodes that have adopted a config. A primary that cannot reach those nodes
     /// would then begin a later epoch than that config's.
     fn must_tell_configs(&self, settings: &Settings) -> bool {
-        settings.config.require_majority
+        settings.config.needs_majority()
             || (self.stable.is_any_unreached() && !settings.rules.breaks(Mutation::GrowthUntold))
     }
 
-    /// Sends `peer` the configs that it may lack. With `require_majority`, this precedes every message that can
-    /// change the peer's voters, so that a majority of the new voters knows the configs that the former majority has
-    /// decided.
+    /// Sends `peer` the configs that it may lack. If the cache needs a majority, this precedes every message that
+    /// can change the peer's voters, so that a majority of the new voters knows the configs that the former majority
+    /// has decided.
     fn tell_configs(&mut self, peer: &Peer, ctx: &mut MembershipContext<'_>) {
-        if ctx.settings.config.require_majority && ctx.settings.rules.breaks(Mutation::VoterDroppedUntold) {
+        if ctx.settings.config.needs_majority() && ctx.settings.rules.breaks(Mutation::VoterDroppedUntold) {
             return;
         }
         let Some(session) = self.peers.session_up(peer) else { return };
@@ -621,10 +632,10 @@ impl Membership {
         if !self.briefings.update_own(absent, shortfall, self.scope_side.disputed) {
             return;
         }
-        // With `require_majority`, the first briefing on a link must follow all configs, and a primary tells of its
+        // If the cache needs a majority, the first briefing on a link must follow all configs. A primary tells of its
         // config only once that is effective, that is, once it may commit writes.
-        let require_majority = ctx.settings.config.require_majority;
-        let may_begin = !(require_majority && ctx.replicas.iter().any(Replica::awaits_effect));
+        let needs_majority = ctx.settings.config.needs_majority();
+        let may_begin = !(needs_majority && ctx.replicas.iter().any(Replica::awaits_effect));
         let lacks_briefing =
             |peer: &&Peer| !self.briefings.has_sent_current(peer) && self.participants.live.contains(*peer);
         let receivers: Vec<Peer> = self.peers.up().filter(lacks_briefing).cloned().collect();
@@ -634,7 +645,7 @@ impl Membership {
                 self.briefings.mark_due();
                 continue;
             }
-            if is_first && require_majority {
+            if is_first && needs_majority {
                 self.tell_configs(peer, ctx);
             }
             let briefing = self.briefings.issue(peer);

@@ -100,6 +100,7 @@ mod outbox;
 mod peers;
 mod placement;
 mod quorum;
+mod replacements;
 mod replicas;
 mod reply_cache;
 mod serve;
@@ -290,7 +291,7 @@ impl CacheNode {
         let mode_allows = match read_mode {
             // A `Strong` primary also needs unexpired leases, which cannot be checked without the time.
             ReadMode::Primary => {
-                let is_refused = shared.settings.config.require_majority
+                let is_refused = shared.settings.config.needs_majority()
                     && shared.participants().side.shortfall_in_cache_or_scope.is_some();
                 replica.serving().is_some() && !replica.is_strong() && !is_refused
             }

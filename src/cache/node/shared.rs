@@ -260,7 +260,7 @@ impl Shared {
         let is_half = |shortfall: Shortfall| 2 * shortfall.present == participants.side.voters.len();
         log.stands_alone =
             !self.membership.is_any_absent() || participants.side.shortfall_in_cache.is_some_and(is_half);
-        log.nodes = if self.settings.config.expected_nodes.is_some() || self.settings.config.require_majority
+        log.nodes = if self.settings.config.expected_nodes.is_some() || self.settings.config.needs_majority()
         {
             // Only one side commits, and it has the later epoch.
             0

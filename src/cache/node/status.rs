@@ -159,7 +159,7 @@ impl CacheNode {
             WriteMode::Strong => reachable == owners || self.may_change_owners(),
         };
         let is_outside =
-            config.require_majority && self.shared.participants().side.shortfall_in_cache_or_scope.is_some();
+            config.needs_majority() && self.shared.participants().side.shortfall_in_cache_or_scope.is_some();
         can_commit
             && reachable >= config.min_copies
             && !is_outside
@@ -238,7 +238,7 @@ impl CacheNode {
             let (present, majority) = consensus.quorum();
             return consensus.is_viable() && present >= majority;
         }
-        !self.shared.settings.config.require_majority
+        !self.shared.settings.config.needs_majority()
             || self.shared.participants().side.shortfall_in_cache_or_scope.is_none()
     }
 
@@ -310,7 +310,7 @@ impl CacheNode {
     /// Returns `true` if the cache requires a majority, and the nodes that stay would lose it without this one. That
     /// ends when the absent nodes return or lose their votes.
     pub(crate) fn is_needed_for_majority(&self) -> bool {
-        self.shared.settings.config.require_majority
+        self.shared.settings.config.needs_majority()
             && self.shared.membership.stable().is_needed_for_majority()
     }
 

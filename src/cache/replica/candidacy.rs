@@ -50,6 +50,8 @@ pub(super) struct Candidacy {
     nomination: Option<Box<Nomination>>,
     successor: Option<Successor>,
     notified: Option<Notification>,
+    /// When the nomination expires that this node's last `AcceptLoss` has given to the candidate.
+    next_acceptance: Duration,
     /// The earliest time for the next inquiry.
     retry_at: Duration,
     /// Back-offs since the last new config; the exponent of the next one.
@@ -85,6 +87,11 @@ impl Candidacy {
     /// Returns the earliest time for the next inquiry.
     pub(super) fn retry_at(&self) -> Duration {
         self.retry_at
+    }
+
+    /// Returns the earliest time for the next `AcceptLoss` to the candidate.
+    pub(super) fn next_acceptance(&self) -> Duration {
+        self.next_acceptance
     }
 
     /// Returns the peers for which [`Self::forget_peer`] would drop state.
@@ -134,6 +141,15 @@ impl Candidacy {
         }
         self.notified = Some(Notification { candidate: candidate.clone(), epoch: epoch.clone() });
         true
+    }
+
+    /// Records that the candidate is sent `AcceptLoss`. Returns false if the last one is still in force.
+    pub(super) fn record_acceptance(&mut self, now: Duration) -> bool {
+        let is_due = self.next_acceptance <= now;
+        if is_due {
+            self.next_acceptance = now.saturating_add(NOMINATION_TTL);
+        }
+        is_due
     }
 
     /// Allows no inquiry before `at`.

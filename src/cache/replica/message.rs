@@ -71,6 +71,12 @@ impl Config {
         self.owners.iter().chain(self.before.iter().flatten())
     }
 
+    /// Returns true if the preceding config had the same owners, as after a hand-over.
+    pub(super) fn keeps_owners(&self) -> bool {
+        let [before] = &self.before[..] else { return false };
+        before.len() == self.owners.len() && before.iter().all(|owner| self.owners.contains(owner))
+    }
+
     fn is_bounded(&self) -> bool {
         in_range(&self.epoch) && self.base.iter().all(is_bounded)
     }

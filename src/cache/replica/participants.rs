@@ -75,7 +75,7 @@ impl Participants {
 pub(crate) struct Departed {
     /// Former participants that are known to have restarted or closed the cache.
     pub(crate) ended: VecSet<Peer>,
-    /// Former participants that stayed away for the grace period, if this side may continue without them.
+    /// Former participants that have been replaced or stayed away for the grace period, if the loss policy accepts that.
     pub(crate) given_up: VecSet<Peer>,
     /// Former participants that have not ended, and so may be across a network split.
     pub(crate) missing: VecSet<Peer>,
@@ -103,7 +103,7 @@ pub(crate) struct CacheSide {
     /// The numbers of voters present and needed, if this side lacks a majority of them. `None` in the majority.
     pub(crate) shortfall_in_cache: Option<Shortfall>,
     /// `shortfall_in_cache` if that is set. Otherwise the scope's numbers, if this side is a minority of the scope and
-    /// the other side may have opened the cache. With `require_majority`, that includes a replaced minority.
+    /// the other side may have opened the cache. With `require_majority(true)`, that includes a replaced minority.
     pub(crate) shortfall_in_cache_or_scope: Option<Shortfall>,
     /// True if this side was a minority, has continued as the majority under rule 6 of `crate::majority`, and must lose
     /// a merge with the former majority.

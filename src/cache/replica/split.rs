@@ -24,9 +24,11 @@
 //! * **A primary *holds* its operations** when a peer connects that may have writes of another side, until that peer
 //!   has reported its position and has been merged. That hold has a deadline, so that it fails no operation.
 //!
-//! With `require_majority` no side continues on its own authority. Every config needs all members as witnesses, and
-//! they must be a majority. Every takeover skips a short stride. Takeovers are then ordered like the terms of Raft:
-//! of two rival configs, the witnesses adopt only one.
+//! In a cache that *needs a majority*, as by default, no side continues on its own authority. Every change of owners
+//! needs all members as witnesses, and they must be a majority. A config with the same owners needs none, because any
+//! takeover asks a quorum of those. Every takeover skips a short stride. Takeovers are then ordered like the terms of
+//! Raft: of two rival configs, the witnesses adopt only one. A missing node still contests the primaries, because its
+//! side may be replaced and continue. Only `require_majority(true)` rules that out.
 
 use std::time::Duration;
 
@@ -124,7 +126,7 @@ enum ContestReason {
 
 /// Fails with `NoQuorum` if the cache requires a majority and this node knows that it is outside it.
 pub(crate) fn check_majority(ctx: Context<'_>) -> Result<(), CacheError> {
-    if ctx.config.require_majority
+    if ctx.config.needs_majority()
         && let Some(shortfall) = ctx.members.side.shortfall_in_cache_or_scope
     {
         return Err(CacheError::NoQuorum { got: shortfall.present, need: shortfall.needed });
@@ -134,7 +136,7 @@ pub(crate) fn check_majority(ctx: Context<'_>) -> Result<(), CacheError> {
 
 /// Returns `true` unless the cache requires a majority, and this node lacks one or is still joining.
 pub(super) fn may_begin_epochs(ctx: Context<'_>) -> bool {
-    !ctx.config.require_majority
+    !ctx.config.needs_majority()
         || (ctx.members.side.has_joined && ctx.members.side.shortfall_in_cache_or_scope.is_none())
 }
 
@@ -155,7 +157,7 @@ pub(super) fn has_outlasted(ctx: Context<'_>) -> bool {
     members.side.shortfall_in_cache.is_none()
         && !members.side.is_provisional
         && !members.departed.missing.is_empty()
-        && (ctx.config.require_majority
+        && (ctx.config.needs_majority()
             || !members.departed.has_absent
             || (trusts_policy && members.departed.missing.is_subset(&members.departed.given_up)))
 }
@@ -184,7 +186,7 @@ impl Leading {
     /// Returns `true` if the config cannot become effective yet for lack of witnesses.
     pub(super) fn lacks_witnesses(&self, ctx: Context<'_>) -> bool {
         let live = &ctx.members.live;
-        if ctx.config.require_majority {
+        if ctx.config.needs_majority() && !self.config.keeps_owners() {
             // A member that has just returned may be the only one that knows what an earlier majority has decided.
             let has_all = live.iter().all(|peer| self.is_adopted_by(peer, ctx)) && self.is_witnessed(ctx);
             return !has_all && !ctx.rules.breaks(Mutation::UnwitnessedConfig);
@@ -210,7 +212,7 @@ impl Leading {
     pub(super) fn witnesses<'a>(&self, ctx: Context<'a>) -> impl Iterator<Item = &'a Peer> + use<'a> {
         let contested = self.contest.open;
         let needs_all = (contested && ctx.members.side.shortfall_in_cache.is_none())
-            || (ctx.config.require_majority && !self.effective);
+            || (ctx.config.needs_majority() && !self.effective);
         let arrived = returning(ctx).filter(move |(_, arrival)| contested || arrival.was_missing);
         let members = if needs_all { Some(&ctx.members.live) } else { None };
         members.into_iter().flatten().chain(arrived.map(|(peer, _)| peer))
@@ -235,9 +237,9 @@ impl Leading {
         EpochRank::is_established(&self.config.epoch) || ctx.rules.breaks(Mutation::MinorityOutranks)
     }
 
-    /// Records that another node may be continuing the partition. With `require_majority`, none can.
+    /// Records that another node may be continuing the partition. With `require_majority(true)`, none can.
     pub(super) fn contest(&mut self, ctx: Context<'_>) {
-        self.contest.open |= !ctx.config.require_majority;
+        self.contest.open |= ctx.config.accepts_replacements();
     }
 
     /// Returns the first reason why this primary is contested. `has_new_rival` is true if a node has just gone missing.
@@ -246,7 +248,7 @@ impl Leading {
         let is_split = has_new_rival || members.side.shortfall_in_cache.is_some();
         let has_peers = members.live.len() > 1 || !members.up.is_empty();
         let must_overtake = members.side.overtaking.is_due(EpochRank::of(&self.config.epoch));
-        if self.contest.open || (is_split && !ctx.config.require_majority) {
+        if self.contest.open || (is_split && ctx.config.accepts_replacements()) {
             Some(ContestReason::Rival)
         } else if has_peers && !self.is_established(ctx) {
             Some(ContestReason::NewPartition)

@@ -47,7 +47,7 @@ use super::message::{Config, ReplicaMessage, Report, next_counter};
 use super::outputs::Stall;
 use super::quorum::{is_prefix, quorum};
 use super::rank::EpochRank;
-use super::split::{may_succeed, ownerless_rank};
+use super::split::{may_begin_epochs, may_succeed, ownerless_rank};
 use super::{CacheEvent, Context, KnownConfig, Mutation, Replica, Role};
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
@@ -152,6 +152,16 @@ pub(super) struct StalePromise {
     report_at: Duration,
 }
 
+/// Returns true if the partition may continue without its owners only because new nodes have replaced some of them.
+fn are_owners_replaced(known: &KnownConfig, ctx: Context<'_>) -> bool {
+    let before = if known.effective { &[][..] } else { &known.config.before };
+    let required = || known.config.owners.iter().chain(before.iter().flatten());
+    ctx.config.awaits_absent_owners()
+        && may_begin_epochs(ctx)
+        && required().any(|owner| ctx.members.departed.given_up.contains(owner))
+        && ctx.members.may_continue(required())
+}
+
 impl Replica {
     /// Advances the takeover on a node that is not the primary: checks its candidacy, runs the inquiry, and
     /// decides.
@@ -236,7 +246,8 @@ impl Replica {
     }
 
     /// Sends the newest config to the candidate, if its primary is gone. That node must take over, but may know only an
-    /// older config in which another node comes first.
+    /// older config in which another node comes first. If it is a new node, it cannot tell either that the owners have
+    /// been replaced, so this node then accepts their loss as an operator would.
     fn notify_candidate(&mut self, ctx: Context<'_>) {
         let Some(known) = &self.known else { return };
         let KnownConfig { config, effective } = &**known;
@@ -248,6 +259,12 @@ impl Replica {
         if self.candidacy.record_notification(first, &config.epoch) {
             let message = ReplicaMessage::Known { config: config.clone(), effective: *effective };
             self.outputs.send(first, Lane::Control, message);
+        }
+        if owner.is_none() && are_owners_replaced(known, ctx) {
+            if self.candidacy.record_acceptance(ctx.now) {
+                self.outputs.send(first, Lane::Control, ReplicaMessage::AcceptLoss);
+            }
+            self.outputs.wake_at(self.candidacy.next_acceptance());
         }
     }
 
@@ -279,7 +296,7 @@ impl Replica {
         let promised = self.promised.as_ref().map_or(0, |promised| promised.counter);
         let mut highest = EpochRank::from_counter(self.highest_counter.max(promised));
         if self.known.is_some() && !ctx.rules.breaks(Mutation::TakeoverTies) {
-            highest = if ctx.config.require_majority {
+            highest = if ctx.config.needs_majority() {
                 highest.after_majority_takeover()
             } else {
                 highest.after_takeover()

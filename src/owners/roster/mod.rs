@@ -154,9 +154,10 @@ pub(super) struct Roster {
 // Getters.
 impl Roster {
     pub(super) fn new(me: Peer, config: &ServiceConfig) -> Self {
+        // If no majority is needed, the table decides when a minority takes over.
+        let awaits_replacements = config.needs_majority() && config.accepts_replacements();
         Self {
-            // The table decides when a minority takes over.
-            stable: StableView::new(me.clone(), config.minority_grace, false),
+            stable: StableView::new(me.clone(), config.minority_grace, awaits_replacements),
             near: VecSet::from([me.clone()]),
             me,
             rules: config.rules,

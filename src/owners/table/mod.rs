@@ -353,9 +353,9 @@ impl Table {
         announced.filter(|grant| grant.token > token).cloned()
     }
 
-    /// Returns `true` while `require_majority` keeps this node from beginning, because its scope may hide the owners.
+    /// Returns `true` while this node needs a majority and must not begin, because its scope may hide the owners.
     pub(super) fn awaits_scope(&self) -> bool {
-        !self.knows_all_owners && self.facts.misses_nodes && self.config.require_majority
+        !self.knows_all_owners && self.facts.misses_nodes && self.config.needs_majority()
     }
 
     /// Returns the partitions that this node must run to pass its `started` check, or `None` until it knows the
@@ -424,7 +424,7 @@ impl Table {
     /// Returns `true` if `minority_grace` has passed from `since`, and the options allow continuing without a majority.
     fn has_grace_expired(&self, since: Option<Duration>, now: Duration) -> bool {
         let is_over = |since: Duration| since.saturating_add(self.config.minority_grace) <= now;
-        !self.config.require_majority && since.is_some_and(is_over)
+        !self.config.needs_majority() && since.is_some_and(is_over)
     }
 
     /// If an owned partition must be released, returns the reason.

@@ -98,8 +98,8 @@ fn check_between_messages(cluster: &mut Cluster) -> Result<(), Violation> {
 fn until_at_rest(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation> {
     let since = cluster.now();
     let setup = cluster.setup();
-    let heals =
-        setup.config.continues_after_loss() && (all || setup.config.loss_policy == LossPolicy::AnySide);
+    let is_any_side = setup.config.loss_policy == LossPolicy::AnySide && !setup.config.needs_majority();
+    let heals = setup.config.continues_after_loss() && (all || is_any_side);
     // A `Strong` cache refuses to accept a loss until its consensus group can decide.
     let rounds = match (setup.kind, setup.is_strong()) {
         (Kind::Wild, true) => 3,

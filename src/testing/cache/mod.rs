@@ -30,6 +30,7 @@
 //!
 //! The seed also selects the loss policy, and whether the cache is `Strong` (one seed in 8, with the `consensus`
 //! feature). The seeds from [`draw_zones`] give the nodes zones, which the final placement must respect.
+//! Those from [`draw_majority`] leave `require_majority` unset or set it to `true`, and all others set it to `false`.
 //!
 //! ```
 //! use muster_router::testing::cache::{Options, run};
@@ -41,6 +42,7 @@
 mod cluster;
 mod converge;
 mod links;
+mod majority;
 mod oracle;
 mod schedule;
 mod step;
@@ -60,6 +62,7 @@ pub use crate::cache::replica::{Mutation, Rules};
 pub use cluster::expiry::{ExpiryTally, run_with_expiry};
 pub use cluster::fencing::written_behind_a_promise;
 pub use cluster::harness::{Completion, Harness, KeyOp};
+pub use majority::{draw_majority, majority_of};
 pub use oracle::{Kind, Tally};
 pub use step::{Place, ReadKind, Step, WriteKind};
 pub use zones::{draw_zones, zone_of};
@@ -216,6 +219,7 @@ fn setup(options: &Options, random: &mut Random) -> Setup {
         true => config.write_mode(WriteMode::Strong).expected_nodes(Some(places)),
         false => config.loss_policy(policies[(options.seed % 5) as usize]),
     };
+    config.require_majority = majority_of(options.seed, false).filter(|_| !strong);
     let first = random.between(1, places).max(places.min(2));
     Setup {
         kind,

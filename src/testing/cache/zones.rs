@@ -1,9 +1,9 @@
-//! The zones of simulated nodes. Only the seeds of one range have zones, so that all others keep their runs.
+//! The zones of simulated nodes. Only the seeds of some ranges have zones, so that all others keep their runs.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The first seed with zones, and the number of such seeds.
-const ZONED: u64 = 100_000_000_000_000_000;
+pub(super) const ZONED: u64 = 100_000_000_000_000_000;
 
 fn draw(seed: u64, subject: &str, below: u64) -> u64 {
     xxh3_64_with_seed(subject.as_bytes(), seed) % below
@@ -19,7 +19,7 @@ pub fn draw_zones(seed: u64) -> u64 {
 /// label, and another one moves to the next zone.
 #[must_use]
 pub fn zone_of(seed: u64, place: usize, start: u64) -> Option<String> {
-    if seed / ZONED != 1 {
+    if (seed / ZONED).is_multiple_of(2) {
         return None;
     }
     let zones = 2 + draw(seed, "zones", 2);

@@ -11,7 +11,7 @@ fn keys() -> Vec<String> {
 
 /// Starts the cluster, and `newcomers` apart from it. Returns the keys, each of which has the state `[1]` in the cluster.
 async fn with_newcomers(newcomers: &[&'static str]) -> (World, Vec<String>) {
-    let mut world = World::new(config(PARTITIONS), &CLUSTER).await;
+    let mut world = World::new(config(PARTITIONS).require_majority(false), &CLUSTER).await;
     let keys = keys();
     push_to_all(&world.node("a"), &keys, 1).await;
     for name in newcomers {

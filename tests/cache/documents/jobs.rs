@@ -159,7 +159,7 @@ async fn a_takeover_learns_of_any_number_of_busy_actors() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_job_delays_no_other_key_when_a_minoritys_next_owner_crashes() {
-    let mut cluster = Cluster::empty(ServiceConfig::new("documents").partitions(12));
+    let mut cluster = Cluster::empty(ServiceConfig::new("documents").partitions(12).require_majority(false));
     for name in NODES {
         cluster.join(name).await;
     }

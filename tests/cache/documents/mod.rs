@@ -1,6 +1,7 @@
 //! A document server on actors, with default options, 1 ms links and a database behind a connection pool.
 
 mod bystanders;
+mod defaults;
 mod failures;
 mod jobs;
 mod out_of_time;
@@ -250,6 +251,11 @@ impl Cluster {
     /// Starts three nodes, and edits each of the first `keys` documents once. Nothing is stored.
     async fn new(keys: i64) -> Self {
         Self::with(|config| config, keys).await
+    }
+
+    /// Like [`Cluster::new`], but a minority takes over after its grace period.
+    async fn lenient(keys: i64) -> Self {
+        Self::with(|config| config.require_majority(false), keys).await
     }
 
     fn empty(config: ServiceConfig) -> Self {

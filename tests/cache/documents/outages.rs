@@ -5,7 +5,7 @@ use super::*;
 const KEYS: i64 = 30;
 
 async fn cluster() -> Cluster {
-    Cluster::with(|config| config.partitions(8), KEYS).await
+    Cluster::with(|config| config.partitions(8).require_majority(false), KEYS).await
 }
 
 /// Cuts all links, and reads all documents on each of `callers` once it has taken over.
@@ -219,7 +219,7 @@ async fn a_minoritys_new_actors_yield_only_to_ends_of_their_keys_during_the_spli
 async fn ends_during_an_earlier_fault_do_not_count_against_a_minoritys_new_actors() {
     let mut results = Vec::new();
     for closed in [KEYS, 3300] {
-        let mut cluster = Cluster::with(|config| config.partitions(3), 0).await;
+        let mut cluster = Cluster::with(|config| config.partitions(3).require_majority(false), 0).await;
         let a = cluster.node("a");
         cluster.join("d").await;
         sleep(2 * SECOND).await;
@@ -240,7 +240,7 @@ async fn ends_during_an_earlier_fault_do_not_count_against_a_minoritys_new_actor
 #[tokio::test(start_paused = true)]
 async fn many_moving_states_outlast_an_outage_after_an_end_in_their_partition() {
     const MANY: i64 = 3600;
-    let cluster = Cluster::with(|config| config.partitions(3), MANY).await;
+    let cluster = Cluster::with(|config| config.partitions(3).require_majority(false), MANY).await;
     call_all(&cluster.node("a"), MANY..MANY + KEYS, Command::Close).await;
     cluster.database.lock().save_time = SECOND;
     let c = cluster.node("c");
@@ -256,7 +256,7 @@ async fn many_moving_states_outlast_an_outage_after_an_end_in_their_partition() 
 #[tokio::test(start_paused = true)]
 async fn ends_count_on_a_node_that_joins_the_majority_late() {
     for (closed_before, closed_after) in [(0..KEYS, 0..0), (0..0, 0..KEYS)] {
-        let mut cluster = Cluster::with(|config| config.partitions(8), 0).await;
+        let mut cluster = Cluster::with(|config| config.partitions(8).require_majority(false), 0).await;
         let a = cluster.node("a");
         cluster.split(&["c"], &["a", "b", "d"]);
         sleep(80 * SECOND).await;

@@ -50,7 +50,7 @@ async fn a_join_goes_at_the_pace_of_the_database() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_heal_goes_at_the_pace_of_the_database() {
-    let cluster = Cluster::new(1500).await;
+    let cluster = Cluster::lenient(1500).await;
     let a = cluster.node("a");
     cluster.split(&["c"], &NODES);
     sleep(20 * SECOND).await;

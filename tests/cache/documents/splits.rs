@@ -8,7 +8,7 @@ const KEYS: i64 = 60;
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_states_of_the_majority_outlast_the_heal() {
-    let cluster = Cluster::new(KEYS).await;
+    let cluster = Cluster::lenient(KEYS).await;
     for (cut_off, caller) in [("c", "a"), ("a", "b"), ("b", "c")] {
         cluster.split(&[cut_off], &NODES);
         sleep(20 * SECOND).await;
@@ -43,7 +43,7 @@ async fn a_state_of_the_minority_survives_unless_the_majority_has_run_its_key() 
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn calls_during_the_heal_wait_for_the_states_of_the_returning_node() {
     for caller in ["a", "c"] {
-        let cluster = Cluster::new(KEYS).await;
+        let cluster = Cluster::lenient(KEYS).await;
         let node = cluster.node(caller);
         cluster.split(&["c"], &NODES);
         sleep(8 * SECOND).await;
@@ -61,7 +61,7 @@ async fn calls_during_the_heal_wait_for_the_states_of_the_returning_node() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn all_states_outlast_an_outage_in_which_every_node_is_called() {
-    let cluster = Cluster::new(KEYS).await;
+    let cluster = Cluster::lenient(KEYS).await;
     for is_called in [false, true, true] {
         cluster.split(&NODES, &NODES);
         sleep(20 * SECOND).await;
@@ -85,6 +85,8 @@ async fn the_end_of_an_outage_starts_the_takeover_delay_again() {
     cluster.split(&NODES, &NODES);
     sleep(20 * SECOND).await;
     cluster.network.heal("a", "b");
+    cluster.node("a").until(5 * SECOND, |state| state.view.len() == 2).await.unwrap();
+    sleep(SECOND / 10).await;
     let third_returns = async {
         sleep(5 * SECOND).await;
         cluster.network.heal_all();
@@ -96,7 +98,7 @@ async fn the_end_of_an_outage_starts_the_takeover_delay_again() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_node_without_its_peers_and_its_database_overwrites_no_save() {
-    let cluster = Cluster::new(KEYS).await;
+    let cluster = Cluster::lenient(KEYS).await;
     let a = cluster.node("a");
     let stale = cluster.keys_on("c");
     cluster.database.lock().is_unused = false;
@@ -127,6 +129,7 @@ async fn a_state_is_partial_after_the_restart_of_a_majority_that_may_have_taken_
     cluster.network.heal_all();
     cluster.join("a").await;
     cluster.join("b").await;
+    sleep(SECOND).await;
     assert_eq!(document(&cluster.node("c"), stale).call(Command::Read).await, Ok(1));
     assert_eq!(cluster.starts(stale)[1], Start::Partial(()));
 }
@@ -229,7 +232,7 @@ async fn with_require_majority_a_replaced_minority_starts_no_actor() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn an_outage_during_slow_saves_loses_no_state() {
-    let mut cluster = Cluster::new(KEYS).await;
+    let mut cluster = Cluster::lenient(KEYS).await;
     cluster.database.lock().save_time = 8 * SECOND;
     cluster.join("d").await;
     sleep(SECOND).await;

@@ -213,7 +213,7 @@ async fn cache_02_join_without_sync() {
     for connected_first in [false, true] {
         let network = Network::new();
         let a = start(&network, "a").await;
-        let at_a = open(&a, &config()).await;
+        let at_a = open(&a, &lenient()).await;
         ready(std::slice::from_ref(&at_a)).await;
         fill(&at_a, 200, "v").await;
         if !connected_first {
@@ -222,9 +222,9 @@ async fn cache_02_join_without_sync() {
         let b = start(&network, "b").await;
         let at_b = if connected_first {
             settle(&[a.clone(), b.clone()]).await;
-            open(&b, &config()).await
+            open(&b, &lenient()).await
         } else {
-            let at_b = open(&b, &config()).await;
+            let at_b = open(&b, &lenient()).await;
             ready(std::slice::from_ref(&at_b)).await;
             network.heal_all();
             settle(&[a.clone(), b.clone()]).await;
@@ -253,7 +253,8 @@ async fn cache_04_no_active_repair() {
         let here = cache.scan(Partition::All, 0, |n, _| n + 1).unwrap();
         assert_eq!((here.value, here.complete), (KEYS, true), "each of the two nodes has a full replica");
     }
-    // A second crash therefore loses nothing either.
+    // A second crash therefore loses nothing either, once the first node has lost its vote.
+    tokio::time::sleep(config().loss_grace).await;
     network.crash("b");
     remove_node("b", &mut nodes, &mut all);
     settled(&nodes, &all).await;
@@ -392,7 +393,7 @@ async fn versions_rise_over_deletes_and_a_takeover() {
 async fn cache_13_merge_drops_primary_only() {
     let network = Network::new();
     let mut nodes = Vec::from(cluster(&network, ["a", "b"]).await);
-    let mut all = open_all(&nodes, &config()).await;
+    let mut all = open_all(&nodes, &lenient()).await;
     let conflicts = Arc::new(AtomicUsize::new(0));
     for cache in &all {
         let conflicts = conflicts.clone();

@@ -120,7 +120,7 @@ async fn edits_on_both_sides_of_a_split_survive_the_merge() {
     // Both sides have a replica of every group, and `a` is the majority.
     let network = Network::new();
     let nodes = cluster(&network, ["a", "c"]).await;
-    let (a, c) = (nodes[0].history("h").await.unwrap(), nodes[1].history("h").await.unwrap());
+    let (a, c) = (nodes[0].history(lenient()).await.unwrap(), nodes[1].history(lenient()).await.unwrap());
     c.until_ready(WATCHDOG).await.unwrap();
     let mut slow = a.subscribe("g", Start::Now).await.unwrap();
     let shared = publish(&a, "g", 0..3).await;

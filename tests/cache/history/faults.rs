@@ -93,7 +93,7 @@ async fn a_burst_that_overflows_a_mailbox_is_delivered() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn after_a_split_the_smaller_side_follows_the_larger() {
     for cut in [0, 2] {
-        let (network, nodes, histories) = open("h").await;
+        let (network, nodes, histories) = open(lenient()).await;
         let (alone, other) = (&histories[cut], &histories[1]);
         let (mut few, mut many) = (subscribe_all(alone).await, subscribe_all(other).await);
         let keyed = |history: &History, text: &'static str| {
@@ -207,7 +207,7 @@ async fn all_groups_continue_after_most_nodes_are_replaced_under_new_names() {
         let node = start(&network, name).await;
         replacements.push((node.history("h").await.unwrap(), node));
     }
-    sleep(35 * SECOND).await;
+    sleep(65 * SECOND).await;
     assert!(publish_all(&a, "new").await.iter().all(Result::is_ok));
     let outcomes: std::collections::BTreeSet<String> =
         all_items(&mut subscriptions).await.into_iter().collect();

@@ -175,7 +175,7 @@ async fn a_history_stays_within_its_limit_while_a_node_is_missing() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn edits_on_a_full_side_of_a_split_outlast_the_heal() {
     for (full, other) in [(2, 0), (0, 2)] {
-        let (network, _nodes, all) = open_with([LIMIT; 3]).await;
+        let (network, _nodes, all) = open_limited(lenient(), [LIMIT; 3]).await;
         let (edited, cleared, busy) = (rooms(0..20), rooms(20..40), rooms(40..300));
         let positions = publish_to_each(&all[0], &edited, 20).await;
         network.cut("a", "c");

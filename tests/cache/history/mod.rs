@@ -25,6 +25,11 @@ use crate::support::{WATCHDOG, alive_tasks, cluster, eventually, scaled};
 const SECOND: Duration = Duration::from_secs(1);
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
+/// Returns the options of a history whose minority keeps serving.
+fn lenient() -> HistoryConfig {
+    HistoryConfig::new("h").require_majority(false)
+}
+
 async fn open(config: impl Into<HistoryConfig>) -> (Network, [Muster; 3], [History; 3]) {
     let (network, config) = (Network::new(), config.into());
     let nodes = cluster(&network, NAMES).await;

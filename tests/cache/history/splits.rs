@@ -33,7 +33,7 @@ async fn split<const N: usize>(names: [&str; N], sides: &[&str], publishers: &st
     let (groups, interval) = if cfg!(debug_assertions) { (6, cut / 6) } else { (30, SECOND / 10) };
     let network = Network::new();
     let nodes = cluster(&network, names).await;
-    let histories = join_all(nodes.iter().map(|node| node.history("h").map(Result::unwrap))).await;
+    let histories = join_all(nodes.iter().map(|node| node.history(lenient()).map(Result::unwrap))).await;
     for history in &histories {
         history.until_ready(WATCHDOG).await.unwrap();
     }
@@ -122,7 +122,7 @@ async fn require_majority_keeps_the_positions_of_groups_whose_owners_are_cut_off
 async fn messages_from_before_the_cut_was_noticed_are_kept() {
     let network = Network::new();
     let nodes = cluster(&network, ["a", "b", "c", "d", "e"]).await;
-    let config = HistoryConfig::new("h").replicas(3);
+    let config = lenient().replicas(3);
     let histories = join_all(nodes.iter().map(|node| node.history(config.clone()).map(Result::unwrap))).await;
     let publish_all = async |node: usize, text: &'static str| {
         let call = |group: usize| timeout(SECOND / 2, histories[node].publish(group.to_string(), text));

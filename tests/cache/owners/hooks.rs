@@ -49,7 +49,11 @@ impl World {
 
     /// Returns nodes that share a conduct, and whose partitions each have a state of one byte.
     async fn slow(names: &[&'static str]) -> (Self, Arc<Mutex<Conduct>>) {
-        let mut world = Self::new(config(), &[]).await;
+        Self::slow_with(config(), names).await
+    }
+
+    async fn slow_with(config: ServiceConfig, names: &[&'static str]) -> (Self, Arc<Mutex<Conduct>>) {
+        let mut world = Self::new(config, &[]).await;
         let conduct = Arc::default();
         for name in names {
             world.join_slow(name, &conduct).await;
@@ -223,7 +227,7 @@ async fn the_state_of_a_handler_that_has_panicked_is_passed_on_as_partial() {
 // Catches: a release that is cancelled although the other side must still wait for this node's lease.
 #[tokio::test(start_paused = true)]
 async fn the_higher_name_of_two_keeps_its_states_through_a_crash_and_a_slow_release() {
-    let (mut world, conduct) = World::slow(&["a", "b"]).await;
+    let (mut world, conduct) = World::slow_with(config().require_majority(false), &["a", "b"]).await;
     conduct.lock().release_time = 5 * SECOND / 2;
     let (of_a, of_b) = (world.owned_by("a"), world.owned_by("b"));
     world.crash("a").await;

@@ -4,7 +4,11 @@ use super::*;
 
 /// Returns a cluster in which every partition has a state of one byte, and `a` has lost its link to `b`.
 async fn broken(names: &[&'static str]) -> World {
-    let world = World::new(config(), names).await;
+    broken_with(config(), names).await
+}
+
+async fn broken_with(config: ServiceConfig, names: &[&'static str]) -> World {
+    let world = World::new(config, names).await;
     for partition in 0..PARTITIONS {
         call(&world.node("a"), partition, "x").await.unwrap();
     }
@@ -57,7 +61,9 @@ async fn calls_a_join_drains_and_a_takeover_go_around_a_broken_link() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn only_one_end_continues_without_the_node_between_them() {
     for crashes in [false, true] {
-        let mut world = broken(&["a", "b", "c"]).await;
+        // The crash leaves no majority.
+        let config = if crashes { config().require_majority(false) } else { config() };
+        let mut world = broken_with(config, &["a", "b", "c"]).await;
         assert!(!world.owned_by("b").is_empty());
         match crashes {
             true => world.crash("c").await,

@@ -268,7 +268,11 @@ async fn a_lone_survivor_takes_over_after_the_grace_period_unless_that_is_forbid
 // Catches: the state of a minority, which has the higher token, replacing the majority's.
 #[tokio::test(start_paused = true)]
 async fn after_a_long_split_the_state_of_the_majority_continues() {
-    let world = World::new(config().takeover_delay(SECOND).minority_grace(2 * SECOND), &["a", "b"]).await;
+    let world = World::new(
+        config().takeover_delay(SECOND).minority_grace(2 * SECOND).require_majority(false),
+        &["a", "b"],
+    )
+    .await;
     let (a, b, partition) = (world.node("a"), world.node("b"), world.owned_by("a")[0]);
     call(&a, partition, "majority").await.unwrap();
     world.isolate("b");
@@ -407,6 +411,7 @@ async fn a_split_heals_after_the_witnesses_of_a_shutdown_have_been_replaced() {
     sleep(2 * SECOND).await;
     world.node("c").shutdown().await;
     world.network.heal_all();
+    sleep(5 * SECOND).await;
     for partition in 0..PARTITIONS {
         call(&world.node("z"), partition, "x").await.unwrap();
     }

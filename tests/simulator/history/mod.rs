@@ -9,7 +9,7 @@ mod oracle;
 mod world;
 
 use muster_router::history::HistoryConfig;
-use muster_router::testing::cache::draw_zones;
+use muster_router::testing::cache::{draw_majority, draw_zones};
 use muster_router::testing::history::{MergeMutation, Mutation};
 
 use crate::runner::{number, sized};
@@ -19,7 +19,7 @@ fn sweep(scenario: Scenario, test: &str) {
     let first = number("SIM_SEED").unwrap_or(1);
     let (mut published, mut received, mut resets, mut moved, mut removed) = (0, 0, 0, 0, 0);
     for seed in first..first + number("SIM_RUNS").unwrap_or(sized(1, 100)) {
-        let seed = draw_zones(seed);
+        let seed = draw_majority(draw_zones(seed));
         let report = run(scenario, seed, &|config| config).unwrap_or_else(|failure| {
             panic!(
                 "{failure}\nreplay: SIM_SEED={seed} SIM_RUNS=1 cargo test --all-features --test simulator \

@@ -12,6 +12,7 @@ mod world;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
+use muster_router::testing::cache::draw_majority;
 use muster_router::testing::owners::Mutation;
 use parking_lot::Mutex;
 
@@ -62,7 +63,7 @@ fn pass(subject: Subject, scenario: Scenario, seed: u64) -> Report {
 fn sweep(subject: Subject, scenario: Scenario) {
     let first = number("SIM_SEED").unwrap_or(test_of(scenario).1);
     let mut total = Report::default();
-    for seed in first..first + number("SIM_RUNS").unwrap_or(sized(1, 100)) {
+    for seed in (first..first + number("SIM_RUNS").unwrap_or(sized(1, 100))).map(draw_majority) {
         let report = pass(subject, scenario, seed);
         total.calls += report.calls;
         total.acquires += report.acquires;

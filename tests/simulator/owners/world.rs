@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use muster_router::cache::CacheConfig;
 use muster_router::owners::{ServiceConfig, Serving};
+use muster_router::testing::cache::majority_of;
 use muster_router::testing::owners::Mutation;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::{Fault, Network};
@@ -312,12 +313,19 @@ impl World {
         sleep(Duration::from_millis(1)).await;
     }
 
+    fn require_majority(&self) -> Option<bool> {
+        majority_of(self.seed, self.seed % 2 == 1)
+    }
+
     async fn start(&self, name: &'static str) {
         self.note(format!("start {name}"));
         let min_nodes = if self.oracle.lock().apart.contains(&name) { 2 } else { 1 };
         let builder = Muster::builder("sim").min_nodes(min_nodes);
         let muster = builder.transport(self.network.node(name)).start().await.unwrap();
-        let mut config = ServiceConfig::new(NAME).partitions(PARTITIONS).require_majority(self.seed % 2 == 1);
+        let mut config = ServiceConfig::new(NAME).partitions(PARTITIONS);
+        if let Some(require_majority) = self.require_majority() {
+            config = config.require_majority(require_majority);
+        }
         if self.seed.is_multiple_of(3) {
             config = config
                 .placed_with(&muster.cache(CacheConfig::new("data").partitions(PARTITIONS)).await.unwrap());
@@ -454,7 +462,7 @@ impl World {
     /// Allows a second owner once a minority may have taken over.
     async fn end_grace(self: Rc<Self>) {
         sleep(MINORITY_GRACE).await;
-        self.oracle.lock().grace_is_over = self.seed.is_multiple_of(2) && self.is_faulty.get();
+        self.oracle.lock().grace_is_over = self.require_majority() == Some(false) && self.is_faulty.get();
     }
 
     async fn start_newcomers(&self, old: Vec<&'static str>) {
@@ -524,8 +532,8 @@ impl World {
             self.cut(&names[2..3], &[names[[0, 3][self.below(2)]]]);
         }
         sleep(Duration::from_secs(5) + self.detection_lag).await;
-        // With `require_majority`, a crash can leave a small cluster without one.
-        let crashes = (self.seed.is_multiple_of(2) || names.len() == 5) && self.below(2) == 0;
+        // A crash can leave a small cluster without a majority.
+        let crashes = (self.require_majority() == Some(false) || names.len() == 5) && self.below(2) == 0;
         let name = names[self.below(names.len())];
         self.oracle.lock().is_planned = !crashes;
         if self.below(4) == 0 {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use muster_router::cache::{Applied, CacheConfig, CacheError, Term};
-use muster_router::testing::cache::{Harness, KeyOp, Outcome, Rules};
+use muster_router::testing::cache::{Harness, KeyOp, Outcome, Rules, draw_majority, majority_of};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 
@@ -49,12 +49,12 @@ struct Run {
 
 impl Run {
     fn new(places: usize, seed: u64, mut random: Random) -> Result<Self, Violation> {
-        let config = CacheConfig::new("causes")
+        let mut config = CacheConfig::new("causes")
             .partitions(4)
             .replicas(random.between(2, 3))
             .tombstone_ttl(ms(1000))
-            .loss_grace(ms(3000))
-            .require_majority(seed.is_multiple_of(2));
+            .loss_grace(ms(3000));
+        config.require_majority = majority_of(seed, seed.is_multiple_of(2));
         let mut cluster = Harness::new(places, config, Rules::all(), seed)?;
         cluster.linger_after_drains();
         cluster.refuse_dials(random.one_in(3));
@@ -282,7 +282,7 @@ fn form_apart_and_meet(
 fn sweep(fault: fn(u64) -> Checked) {
     let first = number("SIM_SEED").unwrap_or(1);
     let mut failed = Vec::new();
-    for seed in first..first + number("SIM_RUNS").unwrap_or(sized(4, 200)) {
+    for seed in (first..first + number("SIM_RUNS").unwrap_or(sized(4, 200))).map(draw_majority) {
         if let Err(violation) = fault(seed) {
             failed.push(format!("seed {seed}: {violation}"));
         }

@@ -1,9 +1,9 @@
 //! Network splits of an `Async` or `Sync` cache, with traffic on both sides and through the heal.
 //!
 //! The cache simulation requires a lost write to be reported. This checker requires that it is the minority's, that
-//! the majority reads nothing stale, and that nothing is lost with `require_majority`.
+//! the majority reads nothing stale, and that nothing is lost unless `require_majority` is `false`.
 //!
-//! There is one exception. Without `require_majority`, a minority of several nodes can take a quorum of a partition's
+//! There is one exception. With `false`, a minority of several nodes can take a quorum of a partition's
 //! owners with it, and the majority then continues the partition and reports a loss. From that report on, its reads may
 //! lack earlier writes. They return at the heal if it has continued empty, and may lose if it had a lagging replica.
 //!
@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_router::cache::{Applied, CacheConfig, LossPolicy, PartitionId, Term};
-use muster_router::testing::cache::{Harness, KeyOp, Outcome, Rules, draw_zones};
+use muster_router::testing::cache::{Harness, KeyOp, Outcome, Rules, draw_majority, draw_zones, majority_of};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 
@@ -61,19 +61,20 @@ impl Plan {
     fn of_seed(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let nodes = [2, 3, 3, 3, 4, 5][random.below(6)];
-        let strict = seed.is_multiple_of(3);
+        let require_majority = majority_of(seed, seed.is_multiple_of(3));
+        let strict = require_majority != Some(false);
         let splits_again = random.one_in(3);
         let may_start_empty = nodes == 3 && !strict && !splits_again && random.one_in(3);
-        let any_side = may_start_empty || (nodes == 2 && seed % 3 == 1);
+        let any_side = may_start_empty || (nodes == 2 && seed % 3 == 1 && !strict);
         let policy = if any_side { LossPolicy::AnySide } else { LossPolicy::Auto };
-        let config = CacheConfig::new("splits")
+        let mut config = CacheConfig::new("splits")
             .partitions(4)
             .replicas(if nodes > 2 && random.one_in(4) { 3 } else { 2 })
             // A partition without an owner in the minority goes on purging until the split is detected.
             .tombstone_ttl(ms(if may_start_empty { 3000 } else { 1000 }))
             .loss_grace(ms(3000))
-            .loss_policy(policy)
-            .require_majority(strict);
+            .loss_policy(policy);
+        config.require_majority = require_majority;
         let mut places: Vec<usize> = (0..nodes).collect();
         let mut minority = Vec::new();
         for _ in 0..random.between(1, nodes / 2) {
@@ -87,7 +88,7 @@ impl Plan {
 
     /// True if the majority can lack a quorum of a partition's owners, and then continues without them.
     fn may_lose_owners(&self) -> bool {
-        self.minority.len() > 1 && !self.config.require_majority
+        self.minority.len() > 1 && self.config.require_majority == Some(false)
     }
 }
 
@@ -272,7 +273,7 @@ impl Run {
         for ((key, delta), count) in &self.counts {
             let found = self.read[key].unwrap_or(0) / delta % HIGH;
             let least = match *delta {
-                HIGH if self.config.require_majority => count.acknowledged,
+                HIGH if self.config.require_majority != Some(false) => count.acknowledged,
                 HIGH => 0,
                 _ => self.least(*key),
             };
@@ -303,7 +304,7 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
     let may_lose_owners = plan.may_lose_owners();
     let Plan { config, majority, minority, splits_again, may_start_empty, random } = plan;
     let nodes = majority.len() + minority.len();
-    let strict = config.require_majority;
+    let strict = config.require_majority != Some(false);
     let any_side = config.loss_policy == LossPolicy::AnySide;
     let mut run = Run {
         cluster: Harness::new(nodes, config.clone(), rules, seed)?,
@@ -337,7 +338,7 @@ pub(crate) fn run(seed: u64, rules: Rules) -> Result<i64, Violation> {
         run.cluster.set_cut(|_, _| false);
         run.check_the_end()?;
     }
-    for _ in (0..4).filter(|_| nodes == 3 && seed % 12 == 6) {
+    for _ in (0..4).filter(|_| nodes == 3 && strict && seed % 12 == 6) {
         // The lowest name is the majority of two voters by itself, and is cut off again as the third returns.
         run.cluster.set_cut(|a, b| (a == 1) != (b == 1));
         run.wait(ms(8000))?;
@@ -444,7 +445,8 @@ impl Run {
 fn sweep(runs: u64, is_selected: impl Fn(&Plan) -> bool) {
     let first = number("SIM_SEED").unwrap_or(1);
     let runs = number("SIM_RUNS").unwrap_or(runs);
-    let seeds = (first..).map(draw_zones).filter(|seed| is_selected(&Plan::of_seed(*seed)));
+    let seeds =
+        (first..).map(draw_zones).map(draw_majority).filter(|seed| is_selected(&Plan::of_seed(*seed)));
     let mut increments = 0;
     let mut failed = Vec::new();
     for seed in seeds.take(runs as usize) {

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use muster_router::cache::CacheConfig;
-use muster_router::testing::cache::{Harness, KeyOp, Mutation, Rules};
+use muster_router::testing::cache::{Harness, KeyOp, Mutation, Rules, draw_majority, majority_of};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 
@@ -73,8 +73,9 @@ impl Platform {
 
 /// Replaces four nodes in turn, by crashes and by drains, within one grace period. Another node may be cut off meanwhile.
 fn rollout(seed: u64, rules: Rules) -> Checked {
-    let config = CacheConfig::new("rollout").partitions(4).loss_grace(ms(600_000));
-    let mut platform = Platform::new(config.require_majority(seed % 2 == 1), seed, rules)?;
+    let mut config = CacheConfig::new("rollout").partitions(4).loss_grace(ms(600_000));
+    config.require_majority = majority_of(seed, seed % 2 == 1);
+    let mut platform = Platform::new(config, seed, rules)?;
     let mut side = platform.cluster.running();
     let cut_off = platform.random.one_in(3).then(|| platform.take(&mut side));
     platform.cluster.refuse_dials(seed % 4 < 2);
@@ -103,7 +104,8 @@ fn rollout(seed: u64, rules: Rules) -> Checked {
 
 /// Gives a node that is cut off two new companions, until they continue. One of the three is then replaced again.
 fn replaced_minority(seed: u64, rules: Rules) -> Checked {
-    let config = CacheConfig::new("replaced").partitions(4).loss_grace(ms(3000));
+    let mut config = CacheConfig::new("replaced").partitions(4).loss_grace(ms(3000));
+    config.require_majority = majority_of(seed, false).filter(|is_required| !is_required);
     let mut platform = Platform::new(config, seed, rules)?;
     let mut former = platform.cluster.running();
     let mut side = vec![platform.take(&mut former)];
@@ -133,7 +135,7 @@ fn replaced_minority(seed: u64, rules: Rules) -> Checked {
 #[test]
 fn the_majority_follows_nodes_that_are_replaced_under_new_names() {
     let first = number("SIM_SEED").unwrap_or(1);
-    for seed in first..first + number("SIM_RUNS").unwrap_or(sized(2, 200)) {
+    for seed in (first..first + number("SIM_RUNS").unwrap_or(sized(4, 200))).map(draw_majority) {
         for script in [rollout, replaced_minority] {
             if let Err(violation) = script(seed, Rules::all()) {
                 panic!("seed {seed}: {violation}");

@@ -220,6 +220,8 @@ fn a_node_alone_is_not_drained_while_it_holds_records() {
     net.run_for(SECOND * 10);
     assert!(net.node("a").is_drained());
     assert_eq!(net.get("b", "key"), Some(1));
+    net.with("a", |node, now| node.close(now));
+    net.run_for(SECOND);
     net.kill("a");
     // An empty node is drained immediately.
     let gone = net.operate("b", config().partition_of(&"key".into()), delete_of("key"), |_| {});

@@ -177,6 +177,8 @@ fn two_replicas_survive_the_crash_of_one_of_three_nodes() {
         put_all(&mut net, "c", &keys);
         net.run_for(SECOND * 10);
         net.kill("a");
+        // Of two nodes, the one with the higher name is a minority.
+        net.with("c", |node, now| node.give_up_absent(now));
         found_everywhere(&mut net, &keys);
     });
 }

@@ -136,7 +136,7 @@ fn a_large_write_does_not_wait_for_a_late_acknowledgement() {
 // Catches: retaining log entries for owners but not for learners
 #[test]
 fn the_log_retains_entries_that_a_learner_lacks() {
-    let mut net = Net::new(1, &["a"], CacheConfig::new("c").replicas(2));
+    let mut net = Net::new(1, &["a"], CacheConfig::new("c").replicas(2).require_majority(false));
     while net.step() {}
     let (primary, learner) = (peer("a", 1), peer("b", 1));
     put_1kb(&mut net, &primary, 0);

@@ -361,7 +361,7 @@ impl Net {
 }
 
 fn config(replicas: usize) -> CacheConfig {
-    CacheConfig::new("test").replicas(replicas).chunk_bytes(1024)
+    CacheConfig::new("test").replicas(replicas).chunk_bytes(1024).require_majority(false)
 }
 
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_router::cache::{Applied, CacheStats};
 use muster_router::history::{History, HistoryConfig, HistoryEvent, Position, Start};
-use muster_router::testing::cache::zone_of;
+use muster_router::testing::cache::{majority_of, zone_of};
 use muster_router::testing::history::stored_payloads;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::{Fault, Network};
@@ -169,15 +169,16 @@ pub(super) fn run(
         };
         let is_strict = scenario == Scenario::RequiredMajority
             || (scenario == Scenario::Newcomers && seed.is_multiple_of(2));
+        let require_majority = majority_of(seed, is_strict);
         let retains_all = scenario.has_edits() || is_strict || scenario == Scenario::AllCutOff;
         let retains_few = (scenario == Scenario::Chaos && seed.is_multiple_of(2))
             || (scenario.is_about_splits() && !retains_all && seed.is_multiple_of(4));
         let is_slow = scenario.is_about_splits() && seed.is_multiple_of(3);
-        let config = HistoryConfig::new("sim")
+        let mut config = HistoryConfig::new("sim")
             .replicas(2 + dice.below(2))
             .max_messages(if retains_few { 12 } else { 10_000 })
-            .require_majority(is_strict)
             .expected_nodes((scenario == Scenario::Isolation).then_some(size));
+        config.require_majority = require_majority;
         let world = Rc::new(World {
             seed,
             scenario,
@@ -298,7 +299,7 @@ impl World {
             Allowed::Losses
         } else if self.scenario == Scenario::Chaos
             || self.may_move.get()
-            || (self.scenario.is_about_splits() && !self.config.require_majority)
+            || (self.scenario.is_about_splits() && self.config.require_majority == Some(false))
         {
             Allowed::Moves
         } else {
