@@ -212,6 +212,13 @@
 //! the heal. A node that knows that it is outside the majority also refuses reads, except `Local` ones. If a split
 //! begins while the nodes confirm a change of the voters, all sides may refuse calls until the heal.
 //!
+//! **The read lease.** A node that is paused or cut off needs a moment to learn that it is outside the majority. So
+//! where a minority refuses calls, a primary serves a read only if a majority has answered a request that it sent at
+//! most 1.8 s before the read began. That time follows from the [link timeouts](crate::guide::timeouts#the-read-lease),
+//! and ends before the others can take over. Otherwise the read waits for such answers, within its timeout. An `Async`
+//! write whose result depends on the stored records, such as `put_if_absent`, waits too. A node stops renewing its
+//! lease once it has served no read for about a minute, and the next read then takes one more round trip.
+//!
 //! The option follows drains, scale-out and replacements, and protects once a rolling restart has set it on all nodes.
 //! If the cache is not open on all nodes, the scope's majority is needed too while one of the others is absent, because
 //! that node may open it on the other side. Prefer the option to `expected_nodes`, which needs a fixed size: with at
@@ -229,11 +236,13 @@
 //! * **A link breaks during a join.** If a member does not have the new node in its view yet, the two wait for each
 //!   other for only 500 ms. After that, both may serve until they meet.
 //! * **A process pauses** for longer than the link timeouts (`SIGSTOP`, a suspended machine). Its peers take over.
-//!   Until it notices, its reads may be stale, and the writes that it accepts are merged later.
+//!   The writes that it accepts until it notices are merged later. Its reads may be stale only with
+//!   `require_majority(false)`, or if they are `Local`.
 //! * **Two nodes reach all others but not each other** (a partial split). Neither can use the partitions that the other
 //!   serves. Each sees a majority, so the other nodes decide which of them continues a partition that they share. No
 //!   acknowledged `Sync` write is lost, and neither gives the other up until you call
-//!   [`accept_loss`](crate::Muster::accept_loss). A scope event names the pair.
+//!   [`accept_loss`](crate::Muster::accept_loss). A scope event names the pair. The node that loses a partition keeps
+//!   its read lease, so its reads can be stale for about a round trip, until another node has told it.
 //!
 //! # Limits
 //!

@@ -69,6 +69,7 @@ pub mod cache {
     //! [`Session`]: crate::cache::Session
     //! [cache-module]: crate::cache
     //! [majority]: crate::guide::failures#the-majority
+    //! [read-lease]: crate::guide::timeouts#the-read-lease
     //! [recovery]: crate::guide::failures#recovering-without-a-majority
     //! [shared-options]: crate::guide::upgrade#options-that-must-be-equal-on-all-nodes
     //! [strong]: crate::guide::strong
@@ -187,6 +188,7 @@ pub mod inbox {
 
 pub mod internals {
     //! [`actors/task.rs`]: ../../../src/muster_router/actors/task.rs.html
+    //! [`cache/node/read_lease.rs`]: ../../../src/muster_router/cache/node/read_lease.rs.html
     //! [`cache/operation/log/append.rs`]: ../../../src/muster_router/cache/operation/log/append.rs.html
     //! [`cache/replica/primary.rs`]: ../../../src/muster_router/cache/replica/primary.rs.html
     //! [`cache/replica/takeover.rs`]: ../../../src/muster_router/cache/replica/takeover.rs.html
@@ -408,6 +410,8 @@ pub mod timeouts {
     //! [detection]: crate::guide::failures#how-a-failure-is-detected
     //! [failures]: crate::guide::failures
     //! [recovery]: crate::guide::failures#recovering-without-a-majority
+    #![cfg_attr(feature = "cache", doc = "[strong]: crate::guide::strong")]
+    //! [strong]: crate#cargo-features
     //!
     #![doc = include_str!("timeouts.md")]
 }

@@ -28,7 +28,7 @@ const MAX_CONTROL_BODY: usize = 8 << 10;
 pub(crate) enum Service {
     /// The nodes that have members in a group, or the group's member count on one node.
     Members = 0,
-    /// The peer's capabilities. The request states the caller's size limits.
+    /// The peer's capabilities. The request states the caller's size limits, or is empty if it renews a read lease.
     Capabilities = 1,
     /// Asks the peer to send to all nodes each of its broadcasts that waits for the caller to route it. The caller has
     /// received a frame that it could not decode.

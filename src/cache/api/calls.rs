@@ -71,7 +71,7 @@ impl Cache {
         self.call_and_wait(partition, operation).await
     }
 
-    /// Answers a read from the local replica if possible, without reading the clock or queueing.
+    /// Answers a read from the local replica if possible, without queueing.
     fn try_read_local(&self, partition: PartitionId, read: &ReadCommand) -> Option<Answer> {
         // Invalid options are reported by the slow path.
         let (write_mode, read_mode, _) = self.options.resolve(self.config()).ok()?;

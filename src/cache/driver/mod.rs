@@ -19,6 +19,7 @@ mod events;
 mod flight;
 mod health;
 mod outbound;
+mod renewer;
 mod shards;
 mod stats;
 mod turns;
@@ -44,6 +45,7 @@ pub use events::CacheEvents;
 pub(crate) use events::report_conflicts;
 pub(crate) use flight::{Audience, Caller};
 use outbound::Outbound;
+use renewer::Renewer;
 pub(crate) use shards::{Answer, HostedCache, Started};
 pub use stats::CacheStats;
 pub(crate) use turns::Turn;
@@ -55,6 +57,7 @@ pub(crate) struct Caches {
     /// connected peer exactly once: when it is opened, or from `peer_up`.
     registry: Mutex<Registry>,
     open: RwLock<VecMap<String, Arc<HostedCache>>>,
+    renewer: Arc<Renewer>,
     /// Locked only by the scope's timer, before any other lock.
     balance: Mutex<balance::BalanceCheck>,
 }
@@ -159,6 +162,7 @@ impl Caches {
         let hosted = Arc::new(HostedCache::new(
             config,
             max_message,
+            self.renewer.clone(),
             driver.node.me(),
             random_seed(),
             driver.now(),
@@ -253,9 +257,14 @@ impl Extension for Caches {
     fn peer_up(&self, driver: &Arc<Driver>, session: &Arc<Session>) {
         let link = Arc::new(Outbound::new(session.zone().cloned()));
         let sender = link.clone();
+        let renewer = self.renewer.clone();
+        renewer.update(driver, |renewals| renewals.handle_peer_up(&session.peer));
         session.spawn(driver, "cache sender", move |driver, session| {
             let sender = sender.clone();
-            async move { sender.run(&driver, &session).await }
+            let renewer = renewer.clone();
+            async move {
+                tokio::join!(sender.run(&driver, &session), renewer.run(&driver, &session.peer));
+            }
         });
         let mut registry = self.registry.lock();
         let previous = registry.links.insert(session.peer.clone(), link.clone());
@@ -280,6 +289,7 @@ impl Extension for Caches {
         for hosted in &caches {
             hosted.peer_down(driver, peer);
         }
+        self.renewer.update(driver, |renewals| renewals.handle_peer_down(peer));
     }
 
     fn suspicion_changed(&self, _driver: &Driver) {

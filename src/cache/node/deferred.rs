@@ -1,4 +1,5 @@
-//! The forwarded operations that wait for the end of a primary's short pause, such as a hand-over.
+//! The forwarded operations that wait for the end of a primary's short pause, such as a hand-over, or for its
+//! [lease](super::read_lease).
 //!
 //! A refusal would make the origin ask again, a round trip later, and often too early once more. On a slow link, two or
 //! three such trips use up its timeout. A deferred operation is executed, or redirected to the successor, as soon as
@@ -20,6 +21,14 @@ use crate::types::{Peer, VecMap};
 const MAX_WAIT: Duration = Duration::from_secs(2);
 /// The most bytes that wait in a shard, apart from the last operation. Further operations are refused at once.
 const MAX_BYTES: usize = 1 << 20;
+
+/// A forwarded operation that is about to be served.
+#[derive(Debug)]
+pub(super) struct Resumed {
+    pub(super) from: Peer,
+    pub(super) forward: ForwardCommand,
+    pub(super) arrived_at: Duration,
+}
 
 #[derive(Debug)]
 struct Entry {
@@ -81,19 +90,20 @@ impl Deferred {
         self.take(resend.partition, |entry| entry.from == *from && entry.forward.request == resend.request);
     }
 
-    /// Removes the operations of `partition` that need not wait any longer, and returns them with their origins.
+    /// Removes the operations of `partition` that need not wait any longer, and returns them. `must_wait` is also given
+    /// the time at which an operation has arrived.
     pub(super) fn take_ready(
         &mut self,
         partition: PartitionId,
         now: Duration,
-        must_wait: impl Fn(&ForwardCommand) -> bool,
-    ) -> Vec<(Peer, ForwardCommand)> {
-        let ready = self.take(partition, |entry| !must_wait(&entry.forward));
+        mut must_wait: impl FnMut(&ForwardCommand, Duration) -> bool,
+    ) -> Vec<Resumed> {
+        let ready = self.take(partition, |entry| !must_wait(&entry.forward, entry.since));
         ready.into_iter().map(|entry| entry.resume(now)).collect()
     }
 
-    /// Removes the operations whose wait has timed out, and returns them with their origins.
-    pub(super) fn take_overdue(&mut self, now: Duration) -> Vec<(Peer, ForwardCommand)> {
+    /// Removes the operations whose wait has timed out, and returns them.
+    pub(super) fn take_overdue(&mut self, now: Duration) -> Vec<Resumed> {
         if self.wake.is_none_or(|wake| now < wake) {
             return Vec::new();
         }
@@ -107,7 +117,7 @@ impl Deferred {
         partitions.into_iter().flat_map(|partition| self.take(partition, &is_taken)).collect()
     }
 
-    fn take(&mut self, partition: PartitionId, is_taken: impl Fn(&Entry) -> bool) -> Vec<Entry> {
+    fn take(&mut self, partition: PartitionId, mut is_taken: impl FnMut(&Entry) -> bool) -> Vec<Entry> {
         let Some(entries) = self.by_partition.get_mut(&partition) else { return Vec::new() };
         let taken: Vec<Entry> = entries.extract_if(.., |entry| is_taken(entry)).collect();
         if entries.is_empty() {
@@ -123,10 +133,10 @@ impl Deferred {
 
 impl Entry {
     /// Returns the operation with the rest of its timeout.
-    fn resume(mut self, now: Duration) -> (Peer, ForwardCommand) {
+    fn resume(mut self, now: Duration) -> Resumed {
         let waited_ms = u32::try_from(now.saturating_sub(self.since).as_millis()).unwrap_or(u32::MAX);
         let options = &mut self.forward.options;
         options.patience_ms = options.patience_ms.saturating_sub(waited_ms).max(1);
-        (self.from, self.forward)
+        Resumed { from: self.from, forward: self.forward, arrived_at: self.since }
     }
 }

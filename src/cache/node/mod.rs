@@ -51,11 +51,12 @@
 //! | `Membership` | the handshakes, the participants, their departures and the side of a split |
 //! | `Replicas` | the replicas with their placement and timers, and the consensus group of a `Strong` cache |
 //! | `Outbox` | the outputs, and the peers' clocks for the deadlines in them |
+//! | `ReadLease` | the time until which the primaries may answer from their own records |
 //! | `Calls` | the operations that have started on this node |
 //! | `Server` | the operations that other nodes have forwarded |
 //! | `Expiry`, `Memory`, `UseReports` | the expiry and eviction of records |
 //!
-//! The first three are grouped in `Shared`, which the others borrow for each input. `StrongDispatch` passes the
+//! The first four are grouped in `Shared`, which the others borrow for each input. `StrongDispatch` passes the
 //! inputs on to the consensus group.
 //!
 //! # Sharding
@@ -100,6 +101,7 @@ mod outbox;
 mod peers;
 mod placement;
 mod quorum;
+mod read_lease;
 mod replacements;
 mod replicas;
 mod reply_cache;
@@ -126,6 +128,7 @@ pub(crate) use message::CacheMessage;
 pub(crate) use message::ForwardOptions;
 #[cfg(feature = "testing")]
 pub(crate) use peers::marked;
+pub(crate) use read_lease::{LeaseTerms, Renewals};
 pub(crate) use status::Availability;
 pub(crate) use tagged::{BallotMessage, Message, Output, PurgedMessage};
 
@@ -136,6 +139,7 @@ use expiry::Expiry;
 use memory::Memory;
 use peers::{Hello, PeerUpdate};
 use quorum::ReadResponse;
+use read_lease::ReadLease;
 use serve::Server;
 use settings::Settings;
 use shared::Shared;
@@ -194,6 +198,16 @@ impl CacheNode {
     pub(crate) fn within(mut self, budget: Budget, max_message: usize) -> Self {
         self.shared.settings.budget = budget;
         self.shared.settings.max_message = max_message;
+        self
+    }
+
+    /// Makes the primaries read under a [lease](read_lease), if the cache refuses calls in a minority. The driver must
+    /// then call [`CacheNode::update_lease`], and check [`CacheNode::has_lease`] for a direct read.
+    #[must_use]
+    pub(crate) fn with_read_lease(mut self) -> Self {
+        let settings = &self.shared.settings;
+        // A `Strong` cache has leases of its own.
+        self.shared.lease = ReadLease::new(settings.config.needs_majority() && !settings.is_strong());
         self
     }
 
@@ -314,6 +328,24 @@ impl CacheNode {
     pub(crate) fn has_deadlines(&self) -> bool {
         self.expiry.has_deadlines()
     }
+
+    /// Returns `true` if the result of a direct read, such as `try_lookup`, may be used. Calls `now` only if that
+    /// depends on the time.
+    #[inline]
+    pub(crate) fn has_lease(&self, read_mode: ReadMode, now: impl FnOnce() -> Duration) -> bool {
+        read_mode != ReadMode::Primary || self.shared.lease.covers(now)
+    }
+
+    /// Returns `true` while an operation waits for a peer's answer, which [`CacheNode::handle_renewal`] must report.
+    pub(crate) fn awaits_renewal(&self) -> bool {
+        self.shared.lease.is_awaited()
+    }
+
+    /// Returns `true` if [`CacheNode::update_lease`] is due. Check it after every input and command.
+    #[inline]
+    pub(crate) fn is_lease_update_due(&self) -> bool {
+        self.shared.lease.is_update_due()
+    }
 }
 
 // Inputs.
@@ -376,6 +408,7 @@ impl CacheNode {
         }
         self.refresh_if_stale(now);
         self.shared.outbox.forget_clock(peer);
+        self.shared.lease.handle_peer_down(peer);
         if self.shared.membership.handle_link_down(peer, now) {
             self.on_peer_down(peer, now);
         }
@@ -410,6 +443,9 @@ impl CacheNode {
                 }
             }
             Message::Briefing(briefing) => {
+                if self.shared.peers().can_answer(from) {
+                    self.shared.lease.handle_briefing(from);
+                }
                 if self.shared.membership.handle_briefing(from, *briefing, now) {
                     self.members_changed(now);
                     self.run_to_quiescence(now);
@@ -534,6 +570,30 @@ impl CacheNode {
         self.run_to_quiescence(now);
     }
 
+    /// Handles new answers in the node's [`Renewals`].
+    pub(crate) fn handle_renewal(&mut self) {
+        self.shared.lease.handle_answers();
+    }
+
+    /// Extends the lease as far as `renewals` allow. Returns `true` if [`CacheNode::resume_operations`] must follow.
+    pub(crate) fn update_lease(&mut self, renewals: &mut Renewals, now: Duration) -> bool {
+        let Shared { settings, membership, lease, .. } = &mut self.shared;
+        lease.update(renewals, &settings.me, &membership.participants().side.voters, now)
+    }
+
+    /// Attempts the operations that have waited for the lease.
+    pub(crate) fn resume_operations(&mut self, now: Duration) {
+        if self.closed {
+            return;
+        }
+        self.expire(now);
+        for index in 0..self.shared.replicas.len() {
+            self.server.resume(index, now, &mut self.shared);
+        }
+        self.calls.retry_all();
+        self.run_to_quiescence(now);
+    }
+
     /// Handles the expiry of the deadline that [`CacheNode::poll_timeout`] returned.
     pub(crate) fn handle_timeout(&mut self, now: Duration) {
         if self.closed {
@@ -629,6 +689,7 @@ impl CacheNode {
     /// lost.
     fn on_peer_down(&mut self, peer: &Peer, now: Duration) {
         self.shared.membership.handle_peer_down(peer);
+        self.shared.lease.handle_peer_down(peer);
         self.shared.outbox.forget_clock(peer);
         self.uses.forget_peer(peer);
         self.strong(now).handle_peer_down(peer);
@@ -658,6 +719,7 @@ impl CacheNode {
             return;
         }
         let shared = &mut self.shared;
+        shared.lease.reset();
         shared.replicas.place_on_ring(shared.membership.participants());
         shared.notify_replicas(now);
         self.calls.lose_departed_peers(now, shared);

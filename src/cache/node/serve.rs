@@ -1,17 +1,18 @@
 //! The receiver's side of a forwarded operation.
 //!
 //! The receiver validates each operation and either executes or rejects it; it never forwards it. While a primary
-//! pauses for an orderly change, the operation is [deferred](super::deferred) first. Epochs fence stale primaries: a
-//! node that knows only an older epoch than the origin does rejects writes and primary reads. Writes are deduplicated by
-//! origin and request ID (see [`reply_cache`](super::reply_cache)).
+//! pauses for an orderly change or awaits its lease, the operation is [deferred](super::deferred) first. Epochs fence
+//! stale primaries: a node that knows only an older epoch than the origin does rejects writes and primary reads. Writes
+//! are deduplicated by origin and request ID (see [`reply_cache`](super::reply_cache)).
 
 use std::time::Duration;
 
 use super::clocks::micros;
 use super::commands::{ForwardCommand, lane_for};
-use super::deferred::Deferred;
+use super::deferred::{Deferred, Resumed};
 use super::message::{CacheMessage, ForwardOptions};
 use super::quorum::ReadResponse;
+use super::read_lease::needs_lease;
 use super::reply_cache::{Lookup, ReplyCache};
 use super::shared::Shared;
 use crate::cache::config::ReadMode;
@@ -44,6 +45,8 @@ struct Envelope<'a> {
     epoch: Option<&'a Epoch>,
     /// True if the write has arrived after its expiry.
     is_late: bool,
+    arrived_at: Duration,
+    lacks_lease: bool,
 }
 
 /// The state of the operations that other nodes have forwarded to this shard.
@@ -111,10 +114,10 @@ impl Server {
         if forward.options.again {
             self.deferred.forget_attempt(from, &forward);
         }
-        if must_wait(&forward, now, shared) && !self.deferred.is_full() && shared.peers().is_up(from) {
+        if must_wait(&forward, now, now, shared) && !self.deferred.is_full() && shared.peers().is_up(from) {
             self.deferred.push(from, forward, now);
         } else {
-            self.serve(from, forward, now, shared);
+            self.serve(from, forward, now, now, shared);
         }
     }
 
@@ -125,15 +128,16 @@ impl Server {
             return;
         }
         let partition = shared.replicas.partition_at(index);
-        for (from, forward) in self.deferred.take_ready(partition, now, |it| must_wait(it, now, shared)) {
-            self.serve(&from, forward, now, shared);
+        let waits = |forward: &ForwardCommand, arrived_at| must_wait(forward, arrived_at, now, shared);
+        for Resumed { from, forward, arrived_at } in self.deferred.take_ready(partition, now, waits) {
+            self.serve(&from, forward, arrived_at, now, shared);
         }
     }
 
     /// Answers the deferred operations that have waited for too long.
     pub(super) fn handle_timeout(&mut self, now: Duration, shared: &mut Shared) {
-        for (from, forward) in self.deferred.take_overdue(now) {
-            self.serve(&from, forward, now, shared);
+        for Resumed { from, forward, arrived_at } in self.deferred.take_overdue(now) {
+            self.serve(&from, forward, arrived_at, now, shared);
         }
     }
 
@@ -143,7 +147,15 @@ impl Server {
     }
 
     /// Executes or rejects a forwarded operation. The response follows at once, or when the write is committed.
-    fn serve(&mut self, from: &Peer, forward: ForwardCommand, now: Duration, shared: &mut Shared) {
+    fn serve(
+        &mut self,
+        from: &Peer,
+        forward: ForwardCommand,
+        arrived_at: Duration,
+        now: Duration,
+        shared: &mut Shared,
+    ) {
+        let lacks_lease = lacks_lease(&forward, arrived_at, now, shared);
         let ForwardCommand { request, partition, command: operation, options, epoch, expires_us } = forward;
         // Ignore a peer that has not opened the cache with matching options. The `Hello` exchange informs it
         // of a mismatch.
@@ -163,6 +175,9 @@ impl Server {
             Command::Read(read) if options.read_mode == ReadMode::Quorum && !shared.settings.is_strong() => {
                 answer_quorum_read(from, request, partition, &read, &options.at_least, shared);
             }
+            Command::Read(_) if lacks_lease => {
+                answer(from, request, attempt, Err(CacheError::NotActive { partition }), shared);
+            }
             Command::Read(read) => {
                 let mut result = serve_read(partition, &read, &options, epoch.as_ref(), now, shared);
                 shared.apply_load_request(index, partition, &read, &mut result, now);
@@ -170,7 +185,15 @@ impl Server {
             }
             Command::Write(op) => {
                 let is_late = expires_us.is_some_and(|expires| expires <= micros(now));
-                let envelope = Envelope { from, request, options: &options, epoch: epoch.as_ref(), is_late };
+                let envelope = Envelope {
+                    from,
+                    request,
+                    options: &options,
+                    epoch: epoch.as_ref(),
+                    is_late,
+                    arrived_at,
+                    lacks_lease,
+                };
                 if let Some(result) = self.serve_write(envelope, index, op, now, shared) {
                     answer(from, request, attempt, result, shared);
                 }
@@ -188,7 +211,7 @@ impl Server {
         now: Duration,
         shared: &mut Shared,
     ) -> Option<Result<Reply, CacheError>> {
-        let Envelope { from, request, options, epoch, is_late } = envelope;
+        let Envelope { from, request, options, epoch, is_late, arrived_at, lacks_lease } = envelope;
         let partition = shared.replicas.partition_at(index);
         // Deduplicate before checking the role: a former primary must still report a write that it executed.
         let mut reply_cache = self.reply_caches.get_mut(from);
@@ -216,6 +239,9 @@ impl Server {
             // write again.
             return Some(Err(CacheError::NotActive { partition }));
         }
+        if lacks_lease {
+            return Some(Err(CacheError::NotActive { partition }));
+        }
         if let Err(error) = shared.prepare_write(index, &mut op) {
             return Some(Err(error));
         }
@@ -232,7 +258,7 @@ impl Server {
         // response.
         let until = deadline.saturating_add(timeout / 4).saturating_add(Duration::from_secs(1));
         match begun {
-            Err(error) => Some(Err(error)),
+            Err(error) => Some(Err(shared.confirm_refusal(index, error, arrived_at))),
             Ok(Some(reply)) => {
                 let result = Ok(reply);
                 self.reply_caches.entry(from.clone()).or_default().store(request, until, &result, now);
@@ -272,9 +298,22 @@ impl Server {
     }
 }
 
-/// Returns `true` if an operation needs the primary, which is this node as soon as its pause has ended, or its successor.
+/// Returns `true` if this node would serve an operation but for its lease, and then asks for an extension.
 #[inline]
-fn must_wait(forward: &ForwardCommand, now: Duration, shared: &Shared) -> bool {
+fn lacks_lease(forward: &ForwardCommand, arrived_at: Duration, now: Duration, shared: &mut Shared) -> bool {
+    !shared.lease.covers(|| arrived_at)
+        && needs_lease(&forward.command, forward.options.write_mode, forward.options.read_mode)
+        && check_serving(forward.partition, forward.epoch.as_ref(), now, shared).is_ok()
+        && !shared.lease.admit(arrived_at)
+}
+
+/// Returns `true` if an operation needs the primary, which is this node as soon as its pause has ended or its lease is
+/// extended, or its successor.
+#[inline]
+fn must_wait(forward: &ForwardCommand, arrived_at: Duration, now: Duration, shared: &mut Shared) -> bool {
+    if lacks_lease(forward, arrived_at, now, shared) {
+        return true;
+    }
     let Some(replica) = shared.replicas.of(forward.partition) else { return false };
     let needs_primary = forward.command.is_write() || forward.options.read_mode == ReadMode::Primary;
     needs_primary && replica.is_pausing(&forward.command, forward.epoch.as_ref(), shared.context(now).base)

@@ -12,6 +12,7 @@ use super::membership::{Membership, MembershipContext};
 use super::outbox::Outbox;
 use super::peers::Peers;
 use super::quorum::ReadResponse;
+use super::read_lease::ReadLease;
 use super::replicas::Replicas;
 use super::settings::Settings;
 #[cfg(feature = "consensus")]
@@ -34,6 +35,7 @@ pub(super) struct Shared {
     pub(super) membership: Membership,
     pub(super) replicas: Replicas,
     pub(super) outbox: Outbox,
+    pub(super) lease: ReadLease,
     loads: Loads,
     /// The last ID assigned to a local or forwarded operation.
     last_id: u64,
@@ -52,6 +54,7 @@ impl Shared {
             membership: Membership::new(&settings, opened as u32),
             replicas,
             outbox: Outbox::default(),
+            lease: ReadLease::new(false),
             loads: Loads::new(xxh3_64_with_seed(settings.me.to_string().as_bytes(), seed ^ opened)),
             // IDs start at 16 times the opening time in microseconds. That counter grows faster than operations
             // arrive, so IDs never collide with those of an earlier opening.
@@ -272,6 +275,15 @@ impl Shared {
             1
         };
         Ok(())
+    }
+
+    /// Checks the error with which the local primary has refused a write that began at `start`. An increment that does
+    /// not fit its counter reports the stored value, which no other owner has confirmed, so that needs the lease.
+    pub(super) fn confirm_refusal(&mut self, index: usize, error: CacheError, start: Duration) -> CacheError {
+        if matches!(error, CacheError::Term(_)) && !self.lease.admit(start) {
+            return CacheError::NotActive { partition: self.replicas.partition_at(index) };
+        }
+        error
     }
 
     /// Checks the result of a write that the local primary has committed.

@@ -238,7 +238,6 @@ impl WriteCommand {
     }
 
     /// Returns `true` if the plan is correct only if `store` reflects every earlier write.
-    #[cfg(feature = "consensus")]
     pub(crate) fn reads_store(&self) -> bool {
         match self {
             WriteCommand::Basic(write) => matches!(write, WriteOp::DeleteMatch(_)),

@@ -29,6 +29,12 @@ impl LinkAccess {
         Some(act((*source).as_ref()))
     }
 
+    /// Returns the timeouts and limits of the links.
+    #[cfg(feature = "cache")]
+    pub(crate) fn config(&self) -> Option<crate::transport::link::LinkConfig> {
+        self.with(|driver| driver.state.read().links.config().clone())
+    }
+
     /// Returns one sample for each peer.
     pub(crate) fn sample(&self) -> Vec<LinkSample> {
         self.with(|driver| driver.state.read().links.sample(driver.now())).unwrap_or_default()

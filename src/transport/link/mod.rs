@@ -248,6 +248,11 @@ impl Links {
         self.timers.set_redial_margin(interval.min(self.config.reconnect_grace) + handshake);
     }
 
+    #[cfg(feature = "cache")]
+    pub(crate) fn config(&self) -> &LinkConfig {
+        &self.config
+    }
+
     /// Installs a deliberate bug, so that a test can verify that the checkers detect it.
     #[cfg(feature = "testing")]
     pub(crate) fn set_rules(&mut self, rules: LinkRules) {

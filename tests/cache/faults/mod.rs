@@ -2,6 +2,7 @@
 //! in comparable systems, and the `cache_NN_*` tests cover publicly reported ones.
 
 mod lag;
+mod stale_reads;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -17,6 +17,7 @@ use super::events::CacheHub;
 use super::flight::Flight;
 use super::health::Health;
 use super::outbound::Outbound;
+use super::renewer::Renewer;
 use super::stats::{CacheStats, Stats};
 use super::turns::Turns;
 use crate::cache::kind::CacheKind;
@@ -65,6 +66,9 @@ pub(crate) struct HostedCache {
     shards: Vec<ShardCell>,
     calls: CallCounter,
     timer: Timer,
+    renewer: Arc<Renewer>,
+    /// True if a shard has operations that wait for the read lease.
+    awaits_renewal: AtomicBool,
     eviction: Eviction,
     pub(super) health: Health,
     closed: AtomicBool,
@@ -127,10 +131,28 @@ impl ShardState {
         }
     }
 
+    /// Lets the node extend its read lease, and resume the operations that have waited for that.
+    #[cold]
+    fn update_lease(&mut self, hosted: &HostedCache, driver: &Driver) {
+        let now = driver.now();
+        let is_extended = hosted.renewer.update(driver, |renewals| {
+            let is_extended = self.node.update_lease(renewals, now);
+            // Under the lock of the renewals, so that the next answer finds the flag set.
+            hosted.awaits_renewal.fetch_or(self.node.awaits_renewal(), Ordering::AcqRel);
+            is_extended
+        });
+        if is_extended {
+            self.node.resume_operations(now);
+        }
+    }
+
     /// Drains the node's outputs. This runs under the shard's lock, so that messages are queued in the order of the
     /// node's steps. If a peer's queue is full, requests to that peer and read results for it fail with `Busy`, and
     /// reports of the keys in use are dropped.
     fn collect(&mut self, hosted: &HostedCache, driver: &Driver, shard: u8, effects: &mut Effects) {
+        while self.node.is_lease_update_due() {
+            self.update_lease(hosted, driver);
+        }
         if !self.node.has_outputs() {
             return;
         }
@@ -215,6 +237,7 @@ impl HostedCache {
     pub(super) fn new(
         config: Arc<CacheConfig>,
         max_message: usize,
+        renewer: Arc<Renewer>,
         me: &Peer,
         seed: u64,
         now: Duration,
@@ -225,7 +248,7 @@ impl HostedCache {
             let shard = Shard { index: index.into(), of: SHARDS.into() };
             let seed = seed.wrapping_add(u64::from(index));
             let node = CacheNode::new(me.clone(), config.clone(), shard, seed, now);
-            let node = node.within(budget.clone(), max_message);
+            let node = node.within(budget.clone(), max_message).with_read_lease();
             let state = ShardState {
                 node,
                 links: VecMap::new(),
@@ -256,6 +279,8 @@ impl HostedCache {
             shards: (0..SHARDS).map(cell).collect(),
             calls: CallCounter::new(),
             timer: Timer::new(started_at),
+            renewer,
+            awaits_renewal: AtomicBool::new(false),
             eviction: Eviction::new(&config),
             health: Health::default(),
             closed: AtomicBool::new(false),
@@ -272,13 +297,23 @@ impl HostedCache {
     }
 
     /// Locks a shard for a read outside a step, and removes its expired records. The clock is read only if some
-    /// record has a deadline.
-    fn lock_to_read(&self, partition: PartitionId) -> MutexGuard<'_, ShardState> {
+    /// record has a deadline, and the time is then returned too.
+    #[inline]
+    fn lock_to_read(&self, partition: PartitionId) -> (MutexGuard<'_, ShardState>, Option<Duration>) {
         let mut state = self.cell(partition).1.state.lock();
-        if state.node.has_deadlines() {
-            state.node.expire(self.timer.now());
+        if !state.node.has_deadlines() {
+            return (state, None);
         }
-        state
+        let now = self.timer.now();
+        state.node.expire(now);
+        (state, Some(now))
+    }
+
+    /// Returns `true` if the read lease allows a read outside a step. Only the clock can tell: after a pause of the
+    /// process, the reader may run before any timer. `now` is the time if it has been read already.
+    #[inline]
+    fn has_lease(&self, state: &ShardState, read_mode: ReadMode, now: Option<Duration>) -> bool {
+        state.node.has_lease(read_mode, || now.unwrap_or_else(|| self.timer.now()))
     }
 
     /// Runs `input` on one shard under its lock, collects the effects and updates the timer.
@@ -384,6 +419,14 @@ impl HostedCache {
         skipped
     }
 
+    /// Handles a peer's answer that renews the read lease. The timer task passes it on, so that a burst of answers
+    /// costs one step of each shard.
+    pub(super) fn handle_renewal(&self) {
+        if self.awaits_renewal.load(Ordering::Acquire) {
+            self.timer.wake();
+        }
+    }
+
     /// Starts handing this node's partitions over to other nodes. `is_drained` tells when that is complete.
     pub(crate) fn drain(&self, driver: &Driver) {
         self.step_all(driver, |state| state.node.drain(driver.now()));
@@ -451,6 +494,9 @@ impl HostedCache {
     pub(super) async fn run_timer(self: Arc<Self>, driver: Arc<Driver>) {
         while !self.is_closed() {
             self.timer.sleep(self.shards.iter().map(|cell| &cell.timeout)).await;
+            if self.awaits_renewal.swap(false, Ordering::AcqRel) {
+                self.step_all(&driver, |state| state.node.handle_renewal());
+            }
             self.handle_timeout(&driver);
         }
     }
@@ -476,11 +522,14 @@ impl HostedCache {
         read: &ReadCommand,
         options: &Options,
     ) -> Option<Answer> {
-        let mut state = self.lock_to_read(partition);
+        let (mut state, now) = self.lock_to_read(partition);
         if state.closed {
             return Some(Err(CacheError::Stopped));
         }
         let answer = state.node.try_command(partition, read, options)?;
+        if !self.has_lease(&state, options.read_mode, now) {
+            return None;
+        }
         state.immediate_reads += 1;
         Some(answer)
     }
@@ -493,8 +542,11 @@ impl HostedCache {
         read_mode: ReadMode,
         at_least: &[Version],
     ) -> Option<Vec<Record>> {
-        let mut state = self.lock_to_read(partition);
+        let (mut state, now) = self.lock_to_read(partition);
         let found = state.node.try_lookup(partition, key, read_mode, at_least)?;
+        if !self.has_lease(&state, read_mode, now) {
+            return None;
+        }
         state.immediate_reads += 1;
         Some(found)
     }
@@ -549,7 +601,7 @@ impl HostedCache {
 
     /// Calls `read` on the node of a partition's shard. The lock is held, so `read` must not be user code.
     pub(crate) fn inspect<R>(&self, partition: PartitionId, read: impl FnOnce(&CacheNode) -> R) -> R {
-        read(&self.lock_to_read(partition).node)
+        read(&self.lock_to_read(partition).0.node)
     }
 
     /// Calls `read` on the store of a partition that this node serves as primary. `read` must change no record.
@@ -559,7 +611,7 @@ impl HostedCache {
         partition: PartitionId,
         read: impl FnOnce(&mut crate::cache::store::Store) -> Option<R>,
     ) -> Option<R> {
-        read(self.lock_to_read(partition).node.served_store_mut(partition)?)
+        read(self.lock_to_read(partition).0.node.served_store_mut(partition)?)
     }
 
     /// Counts the partitions that the loss of one zone would leave without a replica.

@@ -25,6 +25,7 @@ use super::commands::ForwardCommand;
 use super::effect::CacheEffect;
 use super::message::CacheMessage;
 use super::quorum::{Quorum, ReadResponse, Verdict};
+use super::read_lease::needs_lease;
 use super::shared::Shared;
 use crate::cache::config::ReadMode;
 use crate::cache::error::{Applied, CacheError};
@@ -141,7 +142,7 @@ impl Calls {
             return;
         }
         let id = shared.next_id();
-        let mut pending = Box::new(Pending::new(ticket, partition, operation, options));
+        let mut pending = Box::new(Pending::new(ticket, partition, operation, options, now));
         if !pending.is_write() && pending.options.read_mode == ReadMode::Local {
             pending.own_write = self.own_write(partition, shared).cloned();
         }
@@ -311,7 +312,10 @@ impl Calls {
         let partition = pending.partition;
         let Some(replica) = shared.replicas.of(partition) else { return };
         if replica.serving().is_some() {
-            if shared.is_holding(now) {
+            let Options { write_mode, read_mode, .. } = pending.options;
+            let lacks_lease = needs_lease(&pending.operation, write_mode, read_mode)
+                && !shared.lease.admit(pending.started_at);
+            if lacks_lease || shared.is_holding(now) {
                 self.back_off(id, CacheError::NotActive { partition }, now);
             } else {
                 self.execute(id, now, shared);
@@ -409,6 +413,7 @@ impl Calls {
         let Command::Write(mut op) = pending.operation.clone() else { return };
         let mode = pending.options.write_mode;
         let deadline = pending.options.deadline;
+        let started_at = pending.started_at;
         if let Err(error) = shared.prepare_write(index, &mut op) {
             return self.handle_refusal(id, error, now, shared);
         }
@@ -418,7 +423,10 @@ impl Calls {
         match begun {
             Ok(Some(reply)) => self.finish_reconciled(id, Ok(reply), shared),
             Ok(None) => self.pending.enter(id, State::AtReplica, None),
-            Err(error) => self.handle_refusal(id, error, now, shared),
+            Err(error) => {
+                let error = shared.confirm_refusal(index, error, started_at);
+                self.handle_refusal(id, error, now, shared);
+            }
         }
     }
 

@@ -130,6 +130,7 @@ pub(super) struct Pending {
     pub(super) partition: PartitionId,
     pub(super) operation: Command,
     pub(super) options: Options,
+    pub(super) started_at: Duration,
     pub(super) state: State,
     /// The number of attempts, including those that sent nothing. It determines the backoff.
     pub(super) attempts: u32,
@@ -151,12 +152,19 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    pub(super) fn new(ticket: u64, partition: PartitionId, operation: Command, options: Options) -> Self {
+    pub(super) fn new(
+        ticket: u64,
+        partition: PartitionId,
+        operation: Command,
+        options: Options,
+        now: Duration,
+    ) -> Self {
         Self {
             ticket,
             partition,
             operation,
             options,
+            started_at: now,
             state: State::Waiting,
             attempts: 0,
             send_count: 0,
