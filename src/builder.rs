@@ -215,6 +215,8 @@ fn extensions(handlers: Handlers) -> Vec<Box<dyn Extension>> {
         Box::<crate::muster::DrainGuards>::default(),
         #[cfg(feature = "websocket")]
         Box::<crate::websocket::metrics::Totals>::default(),
+        #[cfg(feature = "websocket")]
+        Box::<crate::websocket::extension::Layers>::default(),
         Box::new(crate::telemetry::report::Reporter),
         Box::<crate::telemetry::links::LinkWatch>::default(),
         Box::<crate::telemetry::metrics::ViewChanges>::default(),

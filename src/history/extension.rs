@@ -24,6 +24,8 @@ pub(super) type Accepted = Arc<()>;
 pub(crate) struct Histories {
     /// By the name of the history.
     sweepers: Mutex<VecMap<String, AbortHandle>>,
+    /// By the name of the history.
+    caches: Mutex<VecMap<String, Cache>>,
     handlers: Mutex<Vec<Handler>>,
     /// Shared by the publishes since the last call of `drain`, which therefore does not wait for later ones.
     accepted: Mutex<Accepted>,
@@ -31,6 +33,15 @@ pub(crate) struct Histories {
 }
 
 impl Histories {
+    /// Returns the names of the histories whose calls this node refuses for lack of a majority.
+    #[cfg(feature = "websocket")]
+    pub(crate) fn lacking_majority(driver: &Driver) -> Vec<String> {
+        let Some(histories) = driver.extension::<Self>() else { return Vec::new() };
+        let caches = histories.caches.lock();
+        let lacking = caches.iter().filter(|(_, cache)| cache.lacks_majority(driver.now()));
+        lacking.map(|(name, _)| name.clone()).collect()
+    }
+
     /// Returns the token for a publish that begins now.
     pub(super) fn accept(&self) -> Accepted {
         self.accepted.lock().clone()
@@ -38,7 +49,8 @@ impl Histories {
 
     /// Answers the queries about the history in `cache`, unless a handler is registered already. Nodes send them to
     /// learn whether their subscribers have missed messages.
-    pub(super) fn serve(&self, driver: &Arc<Driver>, cache: &Cache) {
+    pub(super) fn serve(&self, driver: &Arc<Driver>, history: &str, cache: &Cache) {
+        self.caches.lock().insert(history.into(), cache.clone());
         let name = cache.name().into();
         let cache = cache.clone();
         let answer = move |request: Request| {
@@ -82,5 +94,6 @@ impl Extension for Histories {
     fn close(&self, _driver: &Driver) {
         // An `AbortHandle` keeps the memory of its task allocated, even after the task has ended.
         self.sweepers.lock().clear();
+        self.caches.lock().clear();
     }
 }

@@ -277,7 +277,7 @@ impl Muster {
         let is_first_handle = Arc::ptr_eq(&shared, &new);
         if is_first_handle && let Some(histories) = self.driver().extension::<Histories>() {
             histories.start_sweeper(&shared);
-            histories.serve(self.driver(), &cache);
+            histories.serve(self.driver(), &config.name, &cache);
         }
         match shared.config.retention_difference(&config) {
             None => Ok(History(shared)),

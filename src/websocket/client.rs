@@ -163,6 +163,9 @@ impl ClientHandle {
     /// The client first gets [`Event::Following`]. If it falls behind, it is paused and catches up from the history, so
     /// it misses a message only with a reset. A second call for the group replaces the first.
     ///
+    /// Once this node has refused the history's calls for 10 s for lack of a majority, the client is closed with code
+    /// 1013, so that it can resume on another node. This call then does the same, and returns [`ClientError::Closed`].
+    ///
     /// # Errors
     /// Those of [`ClientHandle::join`], and [`ClientError::History`] for those of [`History::subscribe`].
     #[cfg(feature = "history")]

@@ -63,10 +63,34 @@ struct Live {
 /// The guard of one follower. The room holds it, and only that follower may queue the room's messages.
 pub(super) struct Following {
     number: u64,
+    pub(super) history: History,
     _task: JoinSet<()>,
 }
 
+/// Makes the client a follower, or closes it if this node has refused the history's calls for too long.
 pub(super) async fn follow(
+    connection: &Arc<Connection>,
+    history: &History,
+    group: Group,
+    start: Start,
+) -> Result<(), ClientError> {
+    let refusals = &connection.layer.refusals;
+    let name = &history.config().name;
+    tokio::select! {
+        biased;
+        () = refusals.until_overdue(name) => {}
+        result = begin_following(connection, history, group, start) => {
+            // Another thread may have closed the followers just before this client became one.
+            if !refusals.is_overdue(name) {
+                return result;
+            }
+        }
+    }
+    connection.update(|state, _| state.close(Close::no_majority()));
+    Err(ClientError::Closed)
+}
+
+async fn begin_following(
     connection: &Arc<Connection>,
     history: &History,
     group: Group,
@@ -92,7 +116,7 @@ pub(super) async fn follow(
     // The task must not queue a message before the first event, and the room needs the task's guard for that.
     let (begin, begun) = oneshot::channel();
     let task = layer.spawn(task.run(begun));
-    let mut following = Some(Following { number, _task: task });
+    let mut following = Some(Following { number, history: history.clone(), _task: task });
     entering.commit(
         |guards| std::mem::swap(&mut guards.following, &mut following),
         |state| state.begin_history(&group, &first),

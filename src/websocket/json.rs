@@ -50,7 +50,7 @@
 //! | 1003, 4000 to 4999 | free for [`close`](super::ClientHandle::close) | no |
 //! | 1011 | The handler has failed or panicked. | yes |
 //! | 1012 | The server is stopping. | yes |
-//! | 1013 | The server is full or not ready, the client is silent or slow, or its handler does not receive. | yes |
+//! | 1013 | The server is full, is not ready or lacks the majority for a history, the client is silent or slow, or its handler does not receive. | yes |
 //! | 3000 to 3999 | free for `close` | yes |
 //! | any other, or no close frame | The network or a proxy has ended the connection. | yes |
 

@@ -8,6 +8,7 @@ use tokio::task::JoinSet;
 use super::SocketOptions;
 use super::admission::{Admission, Stage};
 use super::encoder::Encoder;
+use super::extension::Layers;
 use super::metrics::{Metrics, Totals};
 use super::state::Close;
 use super::writer::Writers;
@@ -23,6 +24,8 @@ pub(super) struct Layer {
     pub(super) admission: Admission,
     #[cfg(feature = "history")]
     pub(super) dispatchers: super::history::Dispatchers,
+    #[cfg(feature = "history")]
+    pub(super) refusals: super::refusals::Refusals,
     #[cfg(feature = "presence")]
     pub(super) rosters: super::presence::Rosters,
     pub(super) writers: Writers,
@@ -35,7 +38,7 @@ impl Layer {
         let metrics = Totals::start(driver);
         let workers = driver.runtime.metrics().num_workers().max(1);
         let writers = Writers::new(workers);
-        Arc::new_cyclic(|this| {
+        let layer = Arc::new_cyclic(|this| {
             let mut tasks = JoinSet::new();
             tasks.spawn_on(close_with_scope(this.clone(), driver.state.subscribe()), &driver.runtime);
             for task in writers.tasks(driver, options.write_interval) {
@@ -49,12 +52,16 @@ impl Layer {
                 admission: Admission::default(),
                 #[cfg(feature = "history")]
                 dispatchers: Default::default(),
+                #[cfg(feature = "history")]
+                refusals: Default::default(),
                 #[cfg(feature = "presence")]
                 rosters: Default::default(),
                 writers,
                 _tasks: tasks,
             }
-        })
+        });
+        Layers::add(driver, &layer);
+        layer
     }
 
     /// Spawns a task that is aborted when the result is dropped.

@@ -72,6 +72,7 @@
 //! | The handler leaves 64 KiB of messages unread. | Reading pauses, and so does the wait for an answer, which may be behind the other messages. The client is closed if the handler then takes no message for a minute. |
 //! | [`remove_members`](crate::Muster::remove_members) | It leaves that group at once, however far behind it is. The group's queued frames are discarded, except one that is half written. The client and its handler are told, and its later sends to the group fail. |
 //! | [`close_members`](crate::Muster::close_members) | The same for all its groups, and it is closed. Its unread messages are discarded. |
+//! | The node has refused the calls of a history for 10 s, for lack of a [majority](crate::guide::failures#the-majority). | If it follows that history or tries to, it is closed with a code that makes it reconnect, so that it can resume on another node. The node keeps passing `serving`. |
 //! | [`Sockets::stop`], or the scope stops | It is closed with a code that makes it reconnect. |
 //!
 //! A closed client leaves its groups and presence at once. [`json`](json#close-codes) lists the close codes.
@@ -84,7 +85,7 @@
 // 1. `Dispatcher::followers`, `SharedStream` (a poll can wake the connection), `OwnEntry::tracked` (held across a call
 //    into presence)
 // 2. `Connection::locked`
-// 3. `Requests::pending`, `Writer::list`, `Admission::clients`, `Reader::slot`, the table of `Hubs`
+// 3. `Requests::pending`, `Writer::list`, `Admission::clients`, `Reader::slot`, `Refusals::refusing`, the table of `Hubs`
 mod admission;
 mod client;
 mod connection;
@@ -92,6 +93,7 @@ mod encoder;
 mod entering;
 mod error;
 mod event;
+pub(crate) mod extension;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
 mod guards;
@@ -107,6 +109,8 @@ mod origins;
 #[cfg(feature = "presence")]
 mod presence;
 mod probes;
+#[cfg(feature = "history")]
+mod refusals;
 mod request;
 mod rests;
 mod sockets;

@@ -8,6 +8,8 @@ mod format;
 mod handshake;
 mod history;
 mod lifecycle;
+mod listener;
+mod minority;
 mod peer;
 mod presence;
 mod removals;

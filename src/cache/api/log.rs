@@ -21,6 +21,12 @@ use crate::cache::operation::{Options, Outcome, ReadCommand, Reply, WriteCommand
 use crate::cache::{CacheError, PartitionId, Version};
 
 impl Cache {
+    /// Returns `true` if this node refuses the commands of some shard for lack of a majority.
+    #[cfg(feature = "websocket")]
+    pub(crate) fn lacks_majority(&self, now: Duration) -> bool {
+        self.hosted.inspect_all(|node| node.lacks_majority(now)).contains(&true)
+    }
+
     /// Runs a command on a log, and decodes its result.
     ///
     /// After [`CacheError::Busy`] an append may have been applied, because a congested link drops the result.

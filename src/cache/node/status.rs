@@ -120,6 +120,12 @@ impl CacheNode {
             .count()
     }
 
+    /// Returns `true` if this node refuses `Sync` writes because too few nodes are on its side.
+    #[cfg(all(feature = "history", feature = "websocket"))]
+    pub(crate) fn lacks_majority(&self, now: Duration) -> bool {
+        crate::cache::replica::lacks_majority(self.shared.context(now).base)
+    }
+
     /// Returns `true` once some partition has a config.
     pub(crate) fn knows_owners(&self) -> bool {
         self.shared.replicas.configs().next().is_some()

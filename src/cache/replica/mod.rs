@@ -149,6 +149,8 @@ pub(crate) use message::{Config, ReplicaMessage, Writes};
 use outputs::Outputs;
 pub(crate) use participants::{Arrival, CacheSide, Departed, Overtaking, Participants};
 use primary::Leading;
+#[cfg(all(feature = "history", feature = "websocket"))]
+pub(crate) use primary::lacks_majority;
 pub(crate) use quorum::contains;
 use quorum::is_prefix;
 pub(crate) use rank::EpochRank;

@@ -587,6 +587,12 @@ fn required_acks(config: &Config, ctx: Context<'_>) -> usize {
     majority(config.owners.len()).max(least)
 }
 
+/// Returns `true` if a primary refuses `Sync` writes because too few nodes are on its side.
+#[cfg(all(feature = "history", feature = "websocket"))]
+pub(crate) fn lacks_majority(ctx: Context<'_>) -> bool {
+    check_majority(ctx).is_err() || check_expected_nodes(ctx).is_err()
+}
+
 /// Fails with `NoQuorum` unless `expected_nodes` is unset or more than half of them are in the view.
 pub(super) fn check_expected_nodes(ctx: Context<'_>) -> Result<(), CacheError> {
     let got = ctx.members.live.len();

@@ -18,11 +18,13 @@ pub(crate) enum Cause {
     Slow,
     Removed,
     Stop,
+    /// This node is or was cut off from its cluster.
+    CutOff,
 }
 
 impl Cause {
     /// Each cause with its label in the metrics.
-    pub(crate) const LABELS: [(Self, &str); 8] = [
+    pub(crate) const LABELS: [(Self, &str); 9] = [
         (Self::Client, "client"),
         (Self::Handler, "handler"),
         (Self::Error, "error"),
@@ -31,6 +33,7 @@ impl Cause {
         (Self::Slow, "slow"),
         (Self::Removed, "removed"),
         (Self::Stop, "stop"),
+        (Self::CutOff, "cut_off"),
     ];
 }
 
@@ -103,6 +106,11 @@ impl Close {
 
     pub(super) fn input_unread() -> Self {
         Self::new(Cause::Error, 1013, "the server has not read the client's messages for a minute")
+    }
+
+    #[cfg(feature = "history")]
+    pub(crate) fn no_majority() -> Self {
+        Self::new(Cause::CutOff, 1013, "the server lacks the majority for a history")
     }
 
     pub(crate) fn refused(reason: String) -> Self {

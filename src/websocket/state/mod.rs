@@ -466,6 +466,11 @@ impl<G: Default> ClientState<G> {
         self.rooms.get(group.as_bytes()).map(|room| &room.guards)
     }
 
+    #[cfg(feature = "history")]
+    pub(super) fn all_guards(&self) -> impl Iterator<Item = &G> {
+        self.rooms.guards()
+    }
+
     /// Begins a call that enters `group`. The caller must end it with [`ClientState::end_entry`].
     pub(super) fn begin_entry(
         &mut self,

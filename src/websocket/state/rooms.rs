@@ -78,6 +78,11 @@ impl<G: Default> Rooms<G> {
         self.get(group).is_some_and(|room| room.is_entered)
     }
 
+    #[cfg(feature = "history")]
+    pub(super) fn guards(&self) -> impl Iterator<Item = &G> {
+        self.rooms.iter().map(|room| &room.guards)
+    }
+
     pub(super) fn is_any_behind(&self) -> bool {
         self.rooms.iter().any(|room| room.is_behind)
     }
