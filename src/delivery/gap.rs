@@ -27,6 +27,7 @@ use crate::types::{Group, NodeId};
 /// | `NoRecord` | possible | a peer's record is full or has expired |
 /// | `FirstMeeting` | possible | a new peer had already broadcast; only for members that predate the meeting |
 /// | `Undecodable` | possible | a broadcast frame could not be decoded |
+/// | `PresumedDead` | possible | this node learns that [a removal may have left it out](crate::guide::rooms#removing-a-user); check the member's access again |
 /// | `Removed` | possible | the application has [removed](crate::Muster::remove_members) the member from this one group; do not reload it |
 ///
 /// [`Counters`](crate::Counters) counts the members told of a fault, by cause.
@@ -103,6 +104,12 @@ pub enum GapCause {
     /// The member was [removed](crate::Muster::remove_members) from [`Gap::group`], and gets none of its later
     /// broadcasts. This gap never merges with another.
     Removed,
+    /// Other nodes have presumed this node dead, or did not know of it, so the member may have missed a
+    /// [removal](crate::Muster::remove_members) that looked complete. Check its access again. The gap precedes all
+    /// messages that arrive from those nodes afterwards.
+    ///
+    /// It keeps this cause when it merges with another gap, and is then a known gap if that one is.
+    PresumedDead,
 }
 
 /// An item of an [`Inbox`](crate::Inbox), or of [`Subscription::recv_or_gap`](crate::Subscription::recv_or_gap).
@@ -168,7 +175,8 @@ impl Gap {
         self.group.as_ref()
     }
 
-    /// Returns the cause. Merged gaps have the cause of the first known one, or else of the first one.
+    /// Returns the cause. Merged gaps have the cause [`PresumedDead`](GapCause::PresumedDead) if one of them has, or
+    /// else that of the first known one, or else that of the first one.
     pub fn cause(&self) -> GapCause {
         self.cause
     }
@@ -191,7 +199,8 @@ impl Gap {
 
     /// Absorbs the gap that directly follows this one.
     pub(super) fn merge(&mut self, next: &Gap) {
-        if !self.is_known() && next.is_known() {
+        let rank = |gap: &Gap| (gap.cause == GapCause::PresumedDead, gap.is_known());
+        if rank(next) > rank(self) {
             self.cause = next.cause;
         }
         if self.node != next.node {

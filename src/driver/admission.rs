@@ -67,6 +67,8 @@ impl Admission {
             return driver.update(|node, wire| node.handle_peer_up(peer, wire, driver.now()));
         }
         self.update(driver, |gate| gate.handle_peer_up(peer.clone()));
+        // After the gate has the peer, because removals name it from then on.
+        driver.gaps.handle_link_up(driver, &peer);
         self.ask(driver, &peer);
     }
 
@@ -81,7 +83,7 @@ impl Admission {
             Step::Pass(input) => driver.apply(input),
             Step::Stop => {}
             Step::Answer(call) => {
-                calls::try_send(driver, peer, &CallMessage::Answer { call }, introduction(driver));
+                calls::try_send(driver, peer, &CallMessage::Answer { call }, introduction(driver, peer));
             }
             Step::Admit(introduction, backlog) => {
                 tracing::debug!(%peer, capabilities = ?introduction.capabilities, "admitted a peer");
@@ -159,7 +161,7 @@ impl Admission {
         driver.publish_change();
     }
 
-    /// Sends the request. One that reaches the peer's next session does no harm, because the answer is the same.
+    /// Sends the request. One that reaches the peer's next session does no harm, because it is answered there.
     fn ask(&self, driver: &Driver, peer: &Peer) {
         let request = CallMessage::Request { call: gate::CALL, service: Service::Capabilities as u8 };
         if calls::try_send(driver, peer, &request, size_limits(&driver.config).encode()) {
@@ -182,11 +184,12 @@ pub(super) fn serve(driver: &Driver, session: &Session, request: &[u8]) -> Bytes
             );
         }
     }
-    introduction(driver)
+    introduction(driver, &session.peer)
 }
 
-fn introduction(driver: &Driver) -> Bytes {
-    Introduction { capabilities: Capabilities::current(), zone: driver.zone.clone() }.encode()
+fn introduction(driver: &Driver, to: &Peer) -> Bytes {
+    let left_out = Some(driver.gaps.left_out(driver, to));
+    Introduction { capabilities: Capabilities::current(), zone: driver.zone.clone(), left_out }.encode()
 }
 
 fn size_limits(config: &Config) -> SizeLimits {

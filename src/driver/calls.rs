@@ -229,7 +229,10 @@ fn serve(driver: &Arc<Driver>, from: &Peer, call: u64, service: u8, request: &By
             driver.gaps.serve_report(driver, from, request);
             Ok(Bytes::new())
         }
-        Some(Service::Ballot) => driver.majority.serve_ballot(driver, from, request),
+        Some(Service::Ballot) => {
+            driver.gaps.handle_admitted_by(from);
+            driver.majority.serve_ballot(driver, from, request)
+        }
         Some(Service::Groups) => groups::serve(driver, request),
         Some(Service::Flood) => {
             driver.node.handle_flood_request(from, &mut Out::new(driver));

@@ -80,6 +80,9 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// The scope has started. No session has been reported yet.
     fn start(&self, _driver: &Arc<Driver>) {}
 
+    /// A removal may have left this node out. The session with the peer that has shown this is about to begin.
+    fn presumed_dead(&self, _driver: &Driver) {}
+
     /// A session has begun. No frame of it has been delivered yet.
     fn peer_up(&self, _driver: &Arc<Driver>, _session: &Arc<Session>) {}
 

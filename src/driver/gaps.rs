@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
 use super::Driver;
-use crate::delivery::gaps::{Gaps, Limits, Notice, Now, Outgoing, Report, Support};
+use crate::delivery::gaps::{Gaps, LeftOut, Limits, Notice, Now, Outgoing, Report, Support};
 use crate::delivery::{Gap, GapCause};
 use crate::node::message::Cast;
 use crate::node::{Settings, Status};
@@ -99,6 +99,50 @@ impl GapTracker {
     /// that peer.
     pub(super) fn broadcast_abandoned(&self, peer: &Peer, broadcast: &Cast) {
         self.core.lock().handle_abandoned(peer, broadcast.numbered_groups());
+    }
+}
+
+// The removals that leave a node out.
+impl GapTracker {
+    /// See [`Gaps::handle_removal`].
+    pub(super) fn handle_removal(&self, driver: &Driver, is_meeting: bool) -> Vec<Peer> {
+        self.core.lock().handle_removal(is_meeting, driver.now())
+    }
+
+    /// See [`Gaps::handle_link_up`].
+    pub(super) fn handle_link_up(&self, driver: &Driver, peer: &Peer) {
+        self.core.lock().handle_link_up(peer, driver.now());
+    }
+
+    /// See [`Gaps::handle_admitted_by`].
+    pub(super) fn handle_admitted_by(&self, peer: &Peer) {
+        self.core.lock().handle_admitted_by(peer);
+    }
+
+    pub(super) fn left_out(&self, driver: &Driver, peer: &Peer) -> LeftOut {
+        self.core.lock().left_out(peer, driver.now())
+    }
+
+    /// Handles a new peer's account of its removals. If the members may have missed one, tells the extensions and then
+    /// the members.
+    pub(super) fn handle_left_out(&self, driver: &Driver, peer: &Peer, left_out: Option<LeftOut>) {
+        // No join completes before that.
+        if !driver.node.with_published(|published| published.settled) {
+            return;
+        }
+        let is_minority = driver.majority.minority().is_some();
+        if !self.core.lock().handle_left_out(peer, left_out, is_minority, driver.now()) {
+            return;
+        }
+        tracing::info!(
+            scope = driver.scope, node = %driver.node.me().node, %peer,
+            "this node was presumed dead, and may have missed removals"
+        );
+        for extension in driver.extensions() {
+            extension.presumed_dead(driver);
+        }
+        let gap = Gap::possible(GapCause::PresumedDead, None);
+        driver.deliveries.raise_gap(driver, None, gap, 0..driver.registry.next_generation());
     }
 }
 

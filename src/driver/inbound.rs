@@ -28,7 +28,9 @@ impl Driver {
 
     /// Starts the session with a peer that has been admitted, and tells all parts of the driver.
     pub(super) fn peer_up(self: &Arc<Self>, peer: &Peer, introduction: Introduction) {
-        // The session comes first, because the node may have a message for the peer at once.
+        // Before the session exists, so that nothing of it reaches a member that should have been removed.
+        self.gaps.handle_left_out(self, peer, introduction.left_out);
+        // The session precedes the node's input, because the node may have a message for the peer at once.
         let session = self.sessions.open(self, peer, introduction);
         self.update(|node, wire| node.handle_peer_up(peer.clone(), wire, self.now()));
         let delivered = self.node.delivered_from(peer);

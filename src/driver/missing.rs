@@ -7,7 +7,7 @@
 use super::Driver;
 #[cfg(feature = "presence")]
 use crate::types::sort::sort;
-use crate::types::{NodeId, VecSet};
+use crate::types::{Group, NodeId, VecSet};
 
 /// Returns the other nodes that a complete result needs an answer from: the absent ones, and the result of `lookup`.
 /// If that is `None`, it stands for all connected nodes.
@@ -24,6 +24,24 @@ pub(crate) async fn nodes_to_ask(
     absent.extend(driver.absent_peers());
     nodes.extend(absent.into_iter().map(|peer| peer.node));
     nodes.remove(&driver.node.me().node);
+    nodes
+}
+
+/// Records the start of a removal from `group`. Returns the nodes that it must ask or name, whatever the router says.
+pub(crate) fn begin_removal(driver: &Driver, group: &Group) -> VecSet<NodeId> {
+    // These may already have been told that no removal has left them out.
+    let mut nodes = VecSet::from_iter(driver.unanswered_nodes());
+    let absent = driver.gaps.handle_removal(driver, !nodes.is_empty());
+    nodes.extend(absent.into_iter().map(|peer| peer.node));
+    // The others may have dropped this node unnoticed, so that its side's tables lack their newer members. Only
+    // another node's answer rules that out, because a node that wakes from a pause suspects no peer yet.
+    let published = driver.node.published();
+    let is_own_table = published.router(group.as_bytes()) == driver.node.me();
+    for connected in published.connected.iter() {
+        if is_own_table || connected.suspect {
+            nodes.insert(connected.peer.node.clone());
+        }
+    }
     nodes
 }
 

@@ -131,6 +131,8 @@ counters! {
     gaps_first_meeting,
     /// Gaps with the cause [`Undecodable`](crate::GapCause::Undecodable).
     gaps_undecodable,
+    /// Gaps with the cause [`PresumedDead`](crate::GapCause::PresumedDead).
+    gaps_presumed_dead,
 }
 
 impl Stats {
@@ -155,13 +157,14 @@ impl Stats {
             GapCause::NoRecord => self.gaps_no_record.add(1),
             GapCause::FirstMeeting => self.gaps_first_meeting.add(1),
             GapCause::Undecodable => self.gaps_undecodable.add(1),
+            GapCause::PresumedDead => self.gaps_presumed_dead.add(1),
         }
     }
 }
 
 impl Counters {
     /// Returns the gap counters with the names of their causes.
-    pub(crate) fn gaps(&self) -> [(&'static str, u64); 6] {
+    pub(crate) fn gaps(&self) -> [(&'static str, u64); 7] {
         [
             ("disconnected", self.gaps_disconnected),
             ("peer_lost", self.gaps_peer_lost),
@@ -169,6 +172,7 @@ impl Counters {
             ("no_record", self.gaps_no_record),
             ("first_meeting", self.gaps_first_meeting),
             ("undecodable", self.gaps_undecodable),
+            ("presumed_dead", self.gaps_presumed_dead),
         ]
     }
 }

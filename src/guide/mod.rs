@@ -194,6 +194,7 @@ pub mod internals {
     //! [`cache/replica/takeover.rs`]: ../../../src/muster_router/cache/replica/takeover.rs.html
     //! [`delivery/admission.rs`]: ../../../src/muster_router/delivery/admission.rs.html
     //! [`delivery/fanout.rs`]: ../../../src/muster_router/delivery/fanout.rs.html
+    //! [`delivery/gaps/presumed_death.rs`]: ../../../src/muster_router/delivery/gaps/presumed_death.rs.html
     //! [`delivery/inline.rs`]: ../../../src/muster_router/delivery/inline.rs.html
     //! [`delivery/mod.rs`]: ../../../src/muster_router/delivery/mod.rs.html
     //! [`driver/broadcasts.rs`]: ../../../src/muster_router/driver/broadcasts.rs.html

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use self::action::{Action, Closings};
-use crate::driver::Driver;
 use crate::driver::extension::Extension;
+use crate::driver::{Driver, missing};
 use crate::muster::Muster;
 use crate::requests::{self, Handler, Replies, Request, wire};
 use crate::runtime::coop;
@@ -21,9 +21,10 @@ const HANDLER: &str = "muster.removals";
 
 /// The result of [`Muster::remove_members`] and [`Muster::close_members`].
 ///
-/// If both lists are empty, the removal has reached every node of the cluster. Otherwise repeat it later. A node that has
-/// been cut off for 25 s is [no longer named](crate::guide::failures#missing-nodes), although it may return. Its members
-/// get a gap, so check the ban again after each gap.
+/// If both lists are empty, the removal has reached every node of the cluster. Otherwise repeat it later. A node that
+/// is [presumed dead](crate::guide::failures#missing-nodes) is not named. If it returns, it closes its WebSocket
+/// clients so that they are authorized again, and gives its other members a gap with the cause
+/// [`PresumedDead`](crate::GapCause::PresumedDead). Check the ban again after that gap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Removal {
@@ -138,7 +139,9 @@ async fn run(driver: &Arc<Driver>, selected: Group, action: Action) -> Result<Re
         return Err(RemovalError::Superseded);
     }
     let timeout = driver.config.rpc_timeout;
-    let replies = requests::request_holders(driver, &selected, HANDLER.into(), action.encode(), timeout);
+    let others = missing::begin_removal(driver, &selected);
+    let replies =
+        requests::request_holders(driver, &selected, others, HANDLER.into(), action.encode(), timeout);
     let replies = replies.await.map_err(|_| RemovalError::Stopped)?;
     // A node that stops loses its peers, so the result could look complete.
     if driver.is_stopped() {

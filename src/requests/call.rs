@@ -169,9 +169,9 @@ impl Outgoing {
         body.clone()
     }
 
-    /// Sends the request to all nodes that may hold `group`, in parallel.
-    async fn ask_holders(self: Arc<Self>, group: &Group) -> Replies {
-        let nodes = self.holders(group).await;
+    /// Sends the request to `nodes` and to all nodes that may hold `group`, in parallel.
+    async fn ask_holders(self: Arc<Self>, group: &Group, mut nodes: VecSet<NodeId>) -> Replies {
+        nodes.extend(self.holders(group).await);
         let mut all = Replies::default();
         for node in &nodes {
             // The answer replaces this error. It remains if the runtime drops the task.
@@ -238,17 +238,19 @@ pub(crate) async fn request_and_report(
     request.ask(node.clone(), on_sent).await?.ok_or_else(|| RequestError::BadReply { node: node.clone() })
 }
 
-/// Sends one of the library's own requests to the holders of `group`. Fails only if the scope has stopped.
+/// Sends one of the library's own requests to the holders of `group`, and to `others`. Fails only if the scope has
+/// stopped.
 pub(crate) async fn request_holders(
     driver: &Arc<Driver>,
     group: &Group,
+    others: VecSet<NodeId>,
     handler: String,
     payload: Bytes,
     timeout: Duration,
 ) -> Result<Replies, RequestError> {
     let address = Address { handler, group: Some(group.clone()) };
     let request = Outgoing::new(driver, address, payload, usize::MAX, timeout)?;
-    Ok(Arc::new(request).ask_holders(group).await)
+    Ok(Arc::new(request).ask_holders(group, others).await)
 }
 
 /// # Requests and removals
@@ -310,6 +312,6 @@ impl Muster {
         let address = Address { handler: handler.into(), group: Some(group.clone()) };
         let max = driver.config.max_payload_len;
         let request = Outgoing::new(driver, address, payload.into(), max, timeout)?;
-        Ok(Arc::new(request).ask_holders(&group).await)
+        Ok(Arc::new(request).ask_holders(&group, VecSet::new()).await)
     }
 }

@@ -49,7 +49,7 @@
 //! | 1008 | [`close_members`](crate::Muster::close_members) has closed the client. | no |
 //! | 1003, 4000 to 4999 | free for [`close`](super::ClientHandle::close) | no |
 //! | 1011 | The handler has failed or panicked. | yes |
-//! | 1012 | The server is stopping. | yes |
+//! | 1012 | The server is stopping, or was cut off and may have missed a removal. | yes |
 //! | 1013 | The server is full, is not ready or lacks the majority for a history, the client is silent or slow, or its handler does not receive. | yes |
 //! | 3000 to 3999 | free for `close` | yes |
 //! | any other, or no close frame | The network or a proxy has ended the connection. | yes |

@@ -72,6 +72,7 @@
 //! | The handler leaves 64 KiB of messages unread. | Reading pauses, and so does the wait for an answer, which may be behind the other messages. The client is closed if the handler then takes no message for a minute. |
 //! | [`remove_members`](crate::Muster::remove_members) | It leaves that group at once, however far behind it is. The group's queued frames are discarded, except one that is half written. The client and its handler are told, and its later sends to the group fail. |
 //! | [`close_members`](crate::Muster::close_members) | The same for all its groups, and it is closed. Its unread messages are discarded. |
+//! | The node learns that it was [presumed dead](crate::guide::rooms#removing-a-user), and may have missed a removal. | It is closed with a code that makes it reconnect, before it receives anything more. Its next handler authorizes it again. |
 //! | The node has refused the calls of a history for 10 s, for lack of a [majority](crate::guide::failures#the-majority). | If it follows that history or tries to, it is closed with a code that makes it reconnect, so that it can resume on another node. The node keeps passing `serving`. |
 //! | [`Sockets::stop`], or the scope stops | It is closed with a code that makes it reconnect. |
 //!
@@ -85,7 +86,8 @@
 // 1. `Dispatcher::followers`, `SharedStream` (a poll can wake the connection), `OwnEntry::tracked` (held across a call
 //    into presence)
 // 2. `Connection::locked`
-// 3. `Requests::pending`, `Writer::list`, `Admission::clients`, `Reader::slot`, `Refusals::refusing`, the table of `Hubs`
+// 3. `Requests::pending`, `Writer::list`, `Admission::clients`, `Reader::slot`, `Refusals::refusing`, the table
+//    of `Hubs`
 mod admission;
 mod client;
 mod connection;

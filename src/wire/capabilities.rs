@@ -6,7 +6,7 @@
 //!
 //! Invariant: a message that 0.1.5 does not know is sent only to a peer whose answer has the matching capability.
 //!
-//! The answer is a little-endian set of 64 bits, followed by the zone; see `driver/introduction.rs`. Bits that this
+//! The answer is a little-endian set of 64 bits, followed by the fields of `driver/introduction.rs`. Bits that this
 //! release does not know are ignored. The body of the request is described in `limits.rs`.
 //!
 //! [`Service::Capabilities`]: super::calls::Service::Capabilities

@@ -454,7 +454,7 @@ async fn an_origin_that_drains_away_during_a_cut_is_a_gap_after_the_cut() {
     a.shutdown().await;
     network.heal_all();
     sleep(OUTAGE).await;
-    assert_eq!(log.take(), ["PeerLost c 0", "PeerLost a 0"]);
+    assert_eq!(log.take(), ["PresumedDead several 0", "PeerLost c 0", "PeerLost a 0"]);
 }
 
 // Catches: treating a holder that only the router has lost as cut from the origin too

@@ -10,6 +10,7 @@ mod history;
 mod lifecycle;
 mod listener;
 mod minority;
+mod missed_removals;
 mod peer;
 mod presence;
 mod removals;

@@ -39,6 +39,7 @@
 //! * All records together stay within [`Limits::total_bytes`], plus the unconfirmed broadcasts of one peer and
 //!   one shared record.
 
+mod presumed_death;
 mod receiver;
 mod record;
 #[cfg(test)]
@@ -52,6 +53,8 @@ use crate::node::relay::DeliveredSet;
 use crate::node::{Mutation, Rules, Settings, Time};
 use crate::types::{Group, Peer, VecMap};
 
+pub(crate) use presumed_death::LeftOut;
+use presumed_death::Pauses;
 pub(crate) use record::Report;
 use record::{Record, Unlisted};
 
@@ -143,6 +146,8 @@ struct Connected {
     /// The report that awaits confirmation.
     in_flight: Option<SentReport>,
     last_report_sent: bool,
+    /// When a removal may last have left the peer out, until the peer is known to have been told.
+    left_out_at: Option<Time>,
 }
 
 /// The end of a peer's absence.
@@ -178,6 +183,8 @@ struct Absent {
     /// True if the peer may have kept running after its session with this node ended, so that the members may need one
     /// more gap.
     outlived: bool,
+    /// When a removal may last have left the peer out.
+    left_out_at: Option<Time>,
 }
 
 /// The gaps that the members have received for an absent peer.
@@ -215,6 +222,9 @@ pub(crate) struct Gaps {
     /// The sender of an undecodable frame that members have not been told of.
     undecodable: Option<Peer>,
     next_undecodable_at: Time,
+    /// The start of the last removal that may have looked complete. It has left out the peers that were not met yet.
+    complete_removal_at: Option<Time>,
+    pauses: Pauses,
     notices: VecDeque<Notice>,
 }
 
@@ -344,6 +354,7 @@ impl Gaps {
     /// `delivered` must predate the session's frames. Those frames can overtake the peer's report, and their low
     /// watermark makes the relay forget which of the abandoned broadcasts it has delivered.
     pub(crate) fn handle_peer_up(&mut self, peer: &Peer, mut delivered: Option<DeliveredSet>, now: Now) {
+        let left_out_at = self.left_out_at(peer);
         let earlier = |other: &&Peer| other.node == peer.node && other.incarnation <= peer.incarnation;
         for other in self.connected.keys().filter(earlier).cloned().collect::<Vec<_>>() {
             self.handle_peer_down(&other, 0, now);
@@ -352,7 +363,7 @@ impl Gaps {
         if self.rules.breaks(Mutation::DeliveredForgotten) {
             delivered = None;
         }
-        let mut connected = Connected { delivered, ..Connected::default() };
+        let mut connected = Connected { delivered, left_out_at, ..Connected::default() };
         if let Some(absent) = self.absent.remove(peer) {
             self.possible(GapCause::PeerLost, peer, absent.unknown_to_peer..now.generation);
             // The network was partitioned, so peers that were lost in the meantime may not have died then.
@@ -407,7 +418,8 @@ impl Gaps {
     /// All joins below generation `oldest_pending` have ended.
     pub(crate) fn handle_peer_down(&mut self, peer: &Peer, oldest_pending: u64, now: Now) {
         let Some(connected) = self.connected.remove(peer) else { return };
-        let Connected { returned, heard_at, farewell, unsent: mut record, in_flight, .. } = connected;
+        let Connected { returned, heard_at, farewell, unsent: mut record, in_flight, left_out_at, .. } =
+            connected;
         let farewell = if self.rules.breaks(Mutation::FarewellIgnored) { Farewell::None } else { farewell };
         let orderly = farewell == Farewell::LastReport;
         let may_return = farewell <= Farewell::Refused && (heard_at.is_some() || returned.is_some());
@@ -439,6 +451,7 @@ impl Gaps {
             refused: farewell == Farewell::Refused,
             agreed_at: None,
             outlived: false,
+            left_out_at,
         };
         if self.rules.breaks(Mutation::RecordNotKept) {
             absent.stop_recording();

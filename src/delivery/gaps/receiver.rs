@@ -101,6 +101,7 @@ impl Gaps {
     /// Raises the gaps that time has made due: for an absent peer at the end of its grace period, and again when it is
     /// presumed dead. `ready` is true if the node is `Ready`, so that no connected peer has an absent peer in its view.
     pub(crate) fn handle_timeout(&mut self, ready: bool, now: Now) {
+        self.pauses.handle_awake(now.time);
         self.tell_undecodable(now);
         let mut due = Vec::new();
         for (peer, absent) in &mut self.absent {

@@ -267,3 +267,24 @@ fn undecodable_frames_share_a_gap_but_the_last_one_is_covered() {
     (1..5).for_each(|second| gaps.handle_timeout(true, at(second, 3)));
     assert_eq!(notices(&mut gaps), [(GapCause::Undecodable, 0..3)]);
 }
+
+#[test]
+fn a_presumed_death_is_told_in_each_session_until_the_peer_has_read_it() {
+    let mut gaps = gaps();
+    let b = peer("b");
+    let left_out = |gaps: &mut Gaps, seconds| {
+        gaps.handle_link_up(&b, Time::from_secs(seconds));
+        gaps.left_out(&b, Time::from_secs(seconds))
+    };
+    meet(&mut gaps, "b", at(0, 1));
+    gaps.handle_peer_down(&b, 1, at(1, 1));
+    gaps.handle_timeout(true, at(30, 1));
+    assert_eq!(left_out(&mut gaps, 30), LeftOut::Ago(Time::ZERO));
+    meet(&mut gaps, "b", at(30, 1));
+    gaps.handle_peer_down(&b, 1, at(33, 1));
+    assert_eq!(left_out(&mut gaps, 34), LeftOut::Ago(Time::from_secs(4)));
+    meet(&mut gaps, "b", at(34, 1));
+    gaps.handle_admitted_by(&b);
+    gaps.handle_peer_down(&b, 1, at(37, 1));
+    assert_eq!(left_out(&mut gaps, 38), LeftOut::Never);
+}

@@ -34,13 +34,14 @@ pub(crate) use wire::check_frames;
 #[cfg(feature = "cache")]
 pub(crate) use wire::check_heads;
 
-/// The golden files, oldest first. The lines of new samples go into a further file, `0.2.0.txt`.
-const RELEASES: [&str; 5] = [
+/// The golden files, oldest first. The lines of new samples go into the last one.
+const RELEASES: [&str; 6] = [
     include_str!("../../../tests/golden/0.1.1.txt"),
     include_str!("../../../tests/golden/0.1.2.txt"),
     include_str!("../../../tests/golden/0.1.3.txt"),
     include_str!("../../../tests/golden/0.1.4.txt"),
     include_str!("../../../tests/golden/0.1.5.txt"),
+    include_str!("../../../tests/golden/0.2.0.txt"),
 ];
 
 /// Asserts that `samples`, in order, encode to the lines of `section` and decode from them.

@@ -103,7 +103,13 @@ fn capabilities() {
 #[test]
 fn introductions() {
     let capabilities = Capabilities::decode(&[0, 0, 0, 0x10]);
-    let samples = [None, Zone::new("eu-1").ok()].map(|zone| Introduction { capabilities, zone });
+    let samples = [
+        (None, None),
+        (Zone::new("eu-1").ok(), None),
+        (None, Some(gaps::LeftOut::Never)),
+        (Zone::new("eu-1").ok(), Some(gaps::LeftOut::Ago(std::time::Duration::new(300, 2)))),
+    ];
+    let samples = samples.map(|(zone, left_out)| Introduction { capabilities, zone, left_out });
     check("introduction", &samples, |it| it.encode().into(), Introduction::decode);
 }
 

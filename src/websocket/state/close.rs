@@ -92,6 +92,10 @@ impl Close {
         Self::new(Cause::Stop, 1012, "the server is stopping")
     }
 
+    pub(crate) fn presumed_dead() -> Self {
+        Self::new(Cause::CutOff, 1012, "the server was cut off from its cluster")
+    }
+
     pub(super) fn silent() -> Self {
         Self::new(Cause::Silent, 1013, "the client has answered no ping")
     }
