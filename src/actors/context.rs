@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::limits;
 use super::mailbox::Mailbox;
-use super::program::{decode, encode};
+use super::program::{NoResult, decode, encode};
 use super::run::{Attempt, Run};
 use super::{Actor, StopReason};
 use crate::cache::Term;
@@ -18,7 +18,7 @@ use crate::owners::queue::{Job, Response};
 use crate::owners::wire::Outcome;
 use crate::runtime::timing::FOREVER;
 
-/// The longest reason for an undecodable message that is sent back, in characters.
+/// The longest reason for an undecodable message or an unencodable reply that is sent back, in characters.
 const MAX_REASON_CHARS: usize = 500;
 
 /// What an actor must handle next.
@@ -178,16 +178,16 @@ pub struct Reply<A> {
 impl<A: Actor> Reply<A> {
     /// Sends the result. It does nothing for a one-way message, or if the caller's time is up.
     ///
-    /// A result that cannot be encoded, or exceeds `max_payload_len`, fails the call.
+    /// A result that cannot be [encoded](Actor#encoding), or exceeds `max_payload_len`, fails the call.
     pub fn send(self, result: Result<A::Reply, A::Error>) {
         let Some(respond) = self.respond else { return };
-        let response = match encode(&result) {
+        let encoded = encode(&result).or_else(|error| {
+            tracing::error!(?error, "an actor's reply cannot be encoded");
+            encode(&NoResult::Unencodable(error.chars().take(MAX_REASON_CHARS).collect()))
+        });
+        let response = match encoded {
             Ok(bytes) if bytes.len() <= self.max_len => (Outcome::Replied, bytes),
-            Ok(_) => (Outcome::ReplyTooLarge, Bytes::new()),
-            Err(error) => {
-                tracing::error!(?error, "an actor's reply cannot be encoded");
-                (Outcome::ReplyTooLarge, Bytes::new())
-            }
+            Ok(_) | Err(_) => (Outcome::ReplyTooLarge, Bytes::new()),
         };
         drop(respond.send(response));
     }

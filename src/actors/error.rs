@@ -18,8 +18,8 @@ pub enum ActorError<E: Debug> {
     NotStarted {
         /// The key's owner.
         node: NodeId,
-        /// The error that it returned. `None` if it returned `Ok`, and after a panic or a timeout, which that node has
-        /// logged.
+        /// The error that it returned. `None` if it returned `Ok`, and after a panic, a timeout or an error that cannot
+        /// be encoded, which that node has logged.
         error: Option<E>,
     },
     /// The actor took the call, and dropped its [`Reply`](super::Reply): it has failed, panicked or been cancelled, or
@@ -32,10 +32,10 @@ pub enum ActorError<E: Debug> {
     /// An actor has called its own key, and would wait for itself.
     #[error("the call did not run: an actor cannot call its own key; use `send`")]
     OwnKey,
-    /// The message cannot be encoded, or the key's owner cannot decode it.
+    /// The message cannot be [encoded](super::Actor#encoding), or the key's owner cannot decode it.
     #[error("the call did not run: the message is invalid: {0}")]
     BadMessage(String),
-    /// The actor has replied, but this node cannot decode the reply.
+    /// The actor has replied, but the reply cannot be [encoded](super::Actor#encoding), or this node cannot decode it.
     #[error("the actor has replied, but the reply is invalid: {0}")]
     BadReply(String),
     /// The message or its reply did not get through.

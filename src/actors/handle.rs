@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::program::{decode, encode};
+use super::program::{NoResult, decode, encode};
 use super::task::CURRENT;
 use super::{Actor, ActorError, Actors};
 use crate::cache::Term;
@@ -76,8 +76,13 @@ impl<A: Actor> ActorRef<A> {
         }
         let call = self.outgoing(message, Purpose::Ask, sender)?;
         let reply = into_reply::<A>(call.call(self.timeout).await)?;
-        let result: Result<A::Reply, A::Error> = decode(&reply).map_err(ActorError::BadReply)?;
-        result.map_err(ActorError::Replied)
+        match decode::<Result<A::Reply, A::Error>>(&reply) {
+            Ok(result) => result.map_err(ActorError::Replied),
+            Err(error) => match decode(&reply) {
+                Ok(NoResult::Unencodable(reason)) => Err(ActorError::BadReply(reason)),
+                Err(_) => Err(ActorError::BadReply(error)),
+            },
+        }
     }
 
     /// Queues a one-way message on this node. `Ok` does not mean that it has arrived; await the [`Delivery`] for that.

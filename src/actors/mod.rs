@@ -150,8 +150,14 @@ use tenant::ActorTenant;
 
 /// The types of one kind of actor, on which its callers and its nodes agree.
 ///
+/// # Encoding
 /// They travel as MessagePack with field names. So during a rollout, a struct can gain a field with
 /// `#[serde(default)]`.
+///
+/// MessagePack cannot hold `Some(None)`, `Some(())`, or an untagged variant that an earlier variant also accepts, so the
+/// sender reads each value back. A message that would change fails with [`BadMessage`](ActorError::BadMessage), and a
+/// reply with [`BadReply`](ActorError::BadReply). A state is never refused, which would lose all of it: it moves as it
+/// is read back, and its node logs an error with the key. Use an enum with named variants for such values.
 pub trait Actor: 'static {
     /// What callers send.
     type Message: Serialize + DeserializeOwned + Send;

@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 use super::run::Run;
@@ -15,16 +15,27 @@ use super::{Actor, Context, Start};
 use crate::cache::TermError;
 use crate::cache::api::keyvalue::compact::to_compact_msgpack;
 use crate::cache::api::keyvalue::encoding::{from_msgpack, to_msgpack};
+use crate::cache::api::keyvalue::read_back::ReadBack;
 use crate::owners::Inherited;
 use crate::owners::wire::Kind;
 use crate::runtime::panics::{Panicked, catch};
 
-pub(super) fn encode(value: &impl Serialize) -> Result<Bytes, String> {
-    contained(|| to_msgpack(value)).map(Bytes::from)
+/// Encodes a message, a reply or an error. Fails if it would arrive as another value.
+pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Bytes, String> {
+    let bytes = contained(|| to_msgpack(value))?;
+    ReadBack::of(value, &bytes).check()?;
+    Ok(bytes.into())
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     contained(|| from_msgpack(bytes))
+}
+
+/// The payload that stands in for a reply which cannot be encoded. It is no `Result`, so a caller that does not know it
+/// fails the call too.
+#[derive(Serialize, Deserialize)]
+pub(super) enum NoResult {
+    Unencodable(String),
 }
 
 /// Runs the application's serde code. A panic there concerns one value, and must not end the actor.
@@ -55,12 +66,15 @@ impl Failure {
 /// A value of the actor's `State` type.
 pub(super) type Value = Box<dyn Any + Send>;
 
+/// An encoded state, and the result of reading it back.
+type Encoded = (Vec<u8>, ReadBack);
+
 type Running = Pin<Box<dyn Future<Output = Result<Value, Failure>> + Send>>;
 type Function = dyn Fn(Arc<Run>, Kind, Option<Value>) -> Running + Send + Sync;
 
 pub(super) struct Program {
     function: Box<Function>,
-    encode_state: fn(Value) -> Result<Vec<u8>, String>,
+    encode_state: fn(Value) -> Result<Encoded, String>,
     decode_state: fn(&[u8]) -> Result<Value, String>,
     threads: Threads,
 }
@@ -97,10 +111,9 @@ impl Program {
         }
     }
 
-    pub(super) async fn encode_state(&self, value: Value) -> Result<Bytes, String> {
+    pub(super) async fn encode_state(&self, value: Value) -> Result<Encoded, String> {
         let encode = self.encode_state;
-        let encoded = self.threads.run(move || encode(value)).await.ok_or("serde panicked")?;
-        encoded.map(Bytes::from)
+        self.threads.run(move || encode(value)).await.ok_or("serde panicked")?
     }
 
     /// Decodes a state, if there is one. Returns the reason if this release of the application cannot.

@@ -134,8 +134,12 @@ impl Task {
             (Ok(value), _) if progress.phase == Phase::Stopping => {
                 self.mailbox.handle_stop(progress.since);
                 match self.tenant.program.encode_state(value).await {
-                    Ok(bytes) => {
-                        self.state = Inherited::HandedOver(bytes);
+                    Ok((bytes, read_back)) => {
+                        // The state moves nevertheless, because refusing it would lose all of it.
+                        if let Err(cause) = read_back.check() {
+                            self.log_change(cause);
+                        }
+                        self.state = Inherited::HandedOver(bytes.into());
                         return Pause::UntilCall(Duration::MAX);
                     }
                     Err(error) => self.lose(&format!("its state cannot be encoded: {error}")),
@@ -265,6 +269,12 @@ impl Task {
         host.stats.states_lost.add(1);
         host.handle_losses(1);
         self.state = Inherited::Lost;
+    }
+
+    fn log_change(&self, cause: &str) {
+        let Mailbox { host, key, .. } = &*self.mailbox;
+        let service = host.config.name.text.as_str();
+        tracing::error!(service, ?key, cause, "an actor's state changes as it moves");
     }
 
     /// Waits for the end of the pause, or until the partition moves.

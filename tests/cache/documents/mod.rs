@@ -1,6 +1,7 @@
 //! A document server on actors, with default options, 1 ms links and a database behind a connection pool.
 
 mod bystanders;
+mod changed_values;
 mod defaults;
 mod failures;
 mod jobs;

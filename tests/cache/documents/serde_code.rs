@@ -19,7 +19,7 @@ impl<S: Serialize + DeserializeOwned + Send + 'static> Actor for Keeper<S> {
 }
 
 /// Moves an actor with this state to another node. Returns the successor's state, and the bytes on the link.
-async fn moved<S: Serialize + DeserializeOwned + Send + 'static>(state: S) -> (S, u64) {
+pub(super) async fn moved<S: Serialize + DeserializeOwned + Send + 'static>(state: S) -> (S, u64) {
     let [a, b] = cluster(&Network::new(), ["a", "b"]).await;
     let kept = Arc::new(Mutex::new(Some(state)));
     let shared = kept.clone();
@@ -43,9 +43,9 @@ async fn moved<S: Serialize + DeserializeOwned + Send + 'static>(state: S) -> (S
     (state, metric(&b, "muster_link_bytes_total"))
 }
 
-// Catches: serde code that runs on the threads which serve the links, and a state that is decoded twice.
+// Catches: serde code that runs on the threads which serve the links, and a pass over a state beyond these three.
 #[tokio::test(start_paused = true)]
-async fn a_state_is_encoded_and_decoded_once_and_off_the_runtime() {
+async fn a_state_is_encoded_read_back_and_decoded_once_and_off_the_runtime() {
     static THREADS: Mutex<Vec<ThreadId>> = Mutex::new(Vec::new());
 
     #[derive(Clone, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ async fn a_state_is_encoded_and_decoded_once_and_off_the_runtime() {
 
     moved(Observed).await;
     assert!(!THREADS.lock().contains(&thread::current().id()));
-    assert_eq!(THREADS.lock().len(), 2);
+    assert_eq!(THREADS.lock().len(), 3);
 }
 
 // Catches: a paused clock that runs on while a state is encoded, and serde code that cannot use Tokio.

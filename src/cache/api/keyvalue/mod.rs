@@ -8,6 +8,7 @@
 mod atomic;
 pub(crate) mod compact;
 pub(crate) mod encoding;
+pub(crate) mod read_back;
 mod shape;
 mod ttl;
 mod wrapper_limit;

@@ -11,6 +11,7 @@
 //!   key keeps the term under which release 0.1.0 stored it, unless it shared that term, and thus its entry, with
 //!   another key.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::Write;
 
@@ -25,6 +26,10 @@ use crate::cache::term::{to_compact_term, to_term_within};
 use crate::cache::{MAX_TERM_DEPTH, Term, TermError, from_term, to_term};
 
 const TAG: &str = "muster/msgpack";
+
+/// The reason why a value cannot be encoded faithfully.
+pub(super) const CHANGED: &str =
+    "it would be read back as a different value, as with ambiguous untagged variants or `Some(None)`";
 
 /// Returns the term that holds these MessagePack bytes.
 pub(crate) fn packed(bytes: Vec<u8>) -> Term {
@@ -78,14 +83,21 @@ pub(super) fn write_msgpack_to(
 }
 
 pub(crate) fn from_msgpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TermError> {
+    read_msgpack(bytes).map(|(value, _)| value)
+}
+
+/// Reads a value. Also returns `true` if another value of its type may have the same bytes.
+pub(super) fn read_msgpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, bool), TermError> {
     let reader = || rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
     // The deserializer does not count the nesting of enums, so check the depth without the type first. A
     // variant with fields takes two levels.
     let mut untyped = reader();
     untyped.set_max_depth(2 * MAX_DEPTH + 2);
     let checked = IgnoredAny::deserialize(&mut untyped);
-    let value = checked.and_then(|_| T::deserialize(Limited::new(&mut reader())));
-    value.map_err(|error| TermError::Custom(error.to_string()))
+    let is_ambiguous = Cell::new(false);
+    let value = checked.and_then(|_| T::deserialize(Limited::new(&mut reader(), &is_ambiguous)));
+    let value = value.map_err(|error| TermError::Custom(error.to_string()))?;
+    Ok((value, is_ambiguous.get()))
 }
 
 /// Returns the term of a value. Long sequences of `u8` become byte strings, unless the type would fail to read those
@@ -136,9 +148,7 @@ pub(crate) fn encode_value<T: Serialize + DeserializeOwned>(
         (_, Some(term)) if too_long => Ok(term),
         // Both encodings agree, and the type itself discards data, as with `skip_deserializing`.
         (Ok((_, read_back)), Some(term)) if reading.ignored.get() && from_term == Some(read_back) => Ok(term),
-        (Ok(_), _) => Err(unreadable::<T>(
-            "it would be read back as a different value, as with ambiguous untagged variants or `Some(None)`",
-        )),
+        (Ok(_), _) => Err(unreadable::<T>(CHANGED)),
         (Err(error), _) => Err(unreadable::<T>(&format!("it could not be read back: {error}"))),
     }
 }
