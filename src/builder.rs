@@ -155,7 +155,12 @@ impl MusterBuilder {
         max_payload_len: usize,
         max_unacknowledged: usize,
         dedupe_window: u64,
-        min_nodes: usize,
+    }
+
+    /// Sets the option [`min_nodes`](struct@Config#structfield.min_nodes).
+    pub fn min_nodes(mut self, min_nodes: usize) -> Self {
+        self.config.min_nodes = Some(min_nodes);
+        self
     }
 
     /// Validates the options, starts the transport and returns a handle to the running scope.

@@ -8,8 +8,7 @@ kind: Service
 metadata: { name: chat-mesh }
 spec:
   clusterIP: None
-  # Without this, DNS lists only ready pods. With `min_nodes`, a cold start then deadlocks;
-  # without it, every pod starts alone.
+  # Without this, DNS lists only ready pods, and a cold start deadlocks.
   publishNotReadyAddresses: true
   selector: { app: chat }
   ports: [{ name: mesh, port: 7001 }]
@@ -27,7 +26,7 @@ metadata: { name: chat }
 spec:
   serviceName: chat-mesh
   replicas: 3
-  # The default waits for each pod to be ready, which `min_nodes` prevents for the first.
+  # The default waits for each pod to be ready, but the first waits for a peer.
   podManagementPolicy: Parallel
   selector: { matchLabels: { app: chat } }
   template:

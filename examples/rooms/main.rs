@@ -40,8 +40,7 @@ async fn main() -> Result<(), Error> {
         .listen(env::var("MESH").unwrap_or("127.0.0.1:7001".into()))
         .seeds(env::var("SEEDS").ok())
         .build()?;
-    let min_nodes = if env::var("SEEDS").is_ok() { 2 } else { 1 };
-    let muster = Muster::builder("chat").transport(transport).min_nodes(min_nodes).start().await?;
+    let muster = Muster::builder("chat").transport(transport).start().await?;
     let served = serve(listener, &muster).await;
     // No `?` before this line: a process that just exits looks like a crash to the other nodes.
     muster.graceful_shutdown(Duration::from_secs(20)).await?;

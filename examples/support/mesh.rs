@@ -13,8 +13,11 @@ use super::environment::{Failure, describe, optional, setting};
 /// Read all other settings first. The other nodes see a node that exits without `graceful_shutdown` as a crash, and
 /// report a gap to their clients.
 pub(crate) async fn start(scope: &str, node: &str, listen: &str) -> Result<(Muster, SocketAddr), Failure> {
-    let min_nodes = setting("MIN_NODES", "1")?;
     let mut config = Config::default();
+    if optional("MIN_NODES")?.is_some() {
+        config = config.min_nodes(setting("MIN_NODES", "")?);
+        config.validate().map_err(|error| format!("MIN_NODES: {error}"))?;
+    }
     // Kubernetes sets the variable to nothing if the pod lacks the label that it refers to.
     let zone: String = setting("ZONE", "")?;
     if !zone.is_empty() {
@@ -35,11 +38,8 @@ pub(crate) async fn start(scope: &str, node: &str, listen: &str) -> Result<(Must
         builder = builder.secret(secret);
     }
     let mesh = Arc::new(builder.build().map_err(|error| name_variable(&error))?);
-    let started =
-        Muster::builder(scope).config(config).transport(mesh.clone()).min_nodes(min_nodes).start().await;
-    let muster = started.map_err(|error| {
-        format!("cannot start with MIN_NODES={min_nodes}, {addresses}: {}", describe(&error))
-    })?;
+    let started = Muster::builder(scope).config(config).transport(mesh.clone()).start().await;
+    let muster = started.map_err(|error| format!("cannot start with {addresses}: {}", describe(&error)))?;
     let address = mesh.local_addr().ok_or("the mesh has stopped")?;
     Ok((muster, address))
 }

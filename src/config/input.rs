@@ -58,8 +58,16 @@ pub(crate) fn rate<'de, D: Deserializer<'de>, T: Unsigned>(deserializer: D) -> R
     Quantity::new(parse, "bytes per second, such as \"64MiB/s\"").read(deserializer)
 }
 
+/// Deserializes a count that may be unset. Binary formats have 0 for that.
+pub(crate) fn number_or_unset<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<usize>, D::Error> {
+    if deserializer.is_human_readable() {
+        return optional_number(deserializer);
+    }
+    let count = usize::deserialize(deserializer)?;
+    Ok(if count == 0 { None } else { Some(count) })
+}
+
 /// Deserializes an optional count; see [`is_none`].
-#[cfg(feature = "cache")]
 pub(crate) fn optional_number<'de, D: Deserializer<'de>, T: Unsigned>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
@@ -169,7 +177,6 @@ impl<T: Unsigned> Quantity<T> {
         }
     }
 
-    #[cfg(feature = "cache")]
     fn read_optional<'de, D: Deserializer<'de>>(self, deserializer: D) -> Result<Option<T>, D::Error> {
         if deserializer.is_human_readable() {
             deserializer.deserialize_option(optional::Optional(self))
@@ -279,7 +286,6 @@ impl<'de> Visitor<'de> for Switch {
     }
 }
 
-#[cfg(feature = "cache")]
 mod optional {
     use super::*;
 

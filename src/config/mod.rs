@@ -13,7 +13,7 @@ use std::fmt::Debug;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::ring::RingConfig;
 pub(crate) use zone::Zone;
@@ -53,7 +53,7 @@ const LINK_GIVES_UP: Duration = Duration::from_secs(15);
 /// config.validate()?;
 /// # Ok::<(), muster_router::ConfigError>(())
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Config {
@@ -94,13 +94,13 @@ pub struct Config {
     /// within two intervals after the last fault. A ready node sends a heartbeat to at most 64 peers per interval.
     #[serde(with = "input::duration")]
     pub heartbeat_interval: Duration,
-    /// How long a starting node waits for peers before it forms a cluster of one. Range: 1 ms to 1 hour, and
-    /// below `join_timeout`. Default: 5 s.
+    /// How long a starting node waits for its seeds before it takes them for
+    /// [silent](crate::guide::operations#silent-seeds). Range: 1 ms to 1 hour, and below `join_timeout`. Default: 5 s.
     ///
-    /// Joins wait during this time; broadcasts do not. The wait ends early if the transport reports that
-    /// discovery has finished. Choose a value above your slowest connection setup. Otherwise the other nodes
-    /// do not learn of early joins until the views have merged. With the built-in transports or an `Endpoint`, a pause
-    /// of the process counts as at most a tenth of this time.
+    /// Joins wait during this time, and so do acknowledged broadcasts unless `min_nodes` is 1. The wait ends early if the
+    /// transport reports that discovery has finished. Choose a value above your slowest connection setup. Otherwise the
+    /// other nodes do not learn of early joins until the views have merged. With the built-in transports or an
+    /// `Endpoint`, a pause of the process counts as at most a tenth of this time.
     #[serde(with = "input::duration")]
     pub singleton_timeout: Duration,
     /// How long a request to another node may go without progress. Range: 1 ms to 10 minutes, and below
@@ -171,12 +171,15 @@ pub struct Config {
     #[serde(deserialize_with = "input::number")]
     pub dedupe_window: u64,
     /// The number of nodes, including this one, that the cluster must reach before this node first becomes
-    /// ready. Range: 1 to 65,536. Default: 1.
+    /// ready. Range: 1 to 65,536. Default: unset, which text formats leave out.
     ///
     /// Until then `until_ready` waits and the node is not serving, but joins and broadcasts work. Once the
     /// node has been ready, a smaller cluster does not make it unready.
-    #[serde(deserialize_with = "input::number")]
-    pub min_nodes: usize,
+    ///
+    /// Unless this is 1, a node that has a seed other than itself also [waits for a peer](crate::guide::operations#silent-seeds).
+    /// With 1, it starts alone after `singleton_timeout`, as a minority.
+    #[serde(deserialize_with = "input::number_or_unset")]
+    pub min_nodes: Option<usize>,
     /// This node's failure domain, such as an availability zone or a host name. Range: 1 to 255 bytes, without
     /// surrounding whitespace, control characters, U+200B, U+2060 or U+FEFF. Default: none, which makes the node a zone
     /// of its own.
@@ -215,7 +218,7 @@ impl Default for Config {
             max_payload_len: 1 << 20,
             max_unacknowledged: 64 << 20,
             dedupe_window: 1 << 20,
-            min_nodes: 1,
+            min_nodes: None,
             zone: None,
         }
     }
@@ -261,10 +264,16 @@ setters! {
     max_payload_len: usize,
     max_unacknowledged: usize,
     dedupe_window: u64,
-    min_nodes: usize,
 }
 
 impl Config {
+    /// Sets [`Config::min_nodes`](Config#structfield.min_nodes).
+    #[must_use]
+    pub fn min_nodes(mut self, min_nodes: usize) -> Self {
+        self.min_nodes = Some(min_nodes);
+        self
+    }
+
     /// Sets [`Config::zone`](Config#structfield.zone).
     #[must_use]
     pub fn zone(mut self, label: impl Into<String>) -> Self {
@@ -296,7 +305,9 @@ impl Config {
         within("max_payload_len", self.max_payload_len, PAYLOAD_LEN)?;
         within("max_unacknowledged", self.max_unacknowledged, KEPT_BYTES)?;
         within("dedupe_window", self.dedupe_window, DEDUPE_WINDOW)?;
-        within("min_nodes", self.min_nodes, 1..=65_536)?;
+        if let Some(min_nodes) = self.min_nodes {
+            within("min_nodes", min_nodes, 1..=65_536)?;
+        }
         self.checked_zone()?;
         self.validate_pairs()
     }

@@ -128,6 +128,22 @@ fn a_file_accepts_human_readable_durations() {
     assert_eq!(serde_json::from_str::<Config>(&text).expect("a config"), config);
 }
 
+// Catches: a saved default that reads back as an explicit 1, and a skipped field that shifts a binary format.
+#[test]
+fn min_nodes_can_be_unset_in_every_format() {
+    let unset = Config::default();
+    assert!(!serde_json::to_string(&unset).expect("text").contains("min_nodes"));
+    for (value, expected) in [("null", None), (r#""none""#, None), ("1", Some(1)), (r#""3""#, Some(3))] {
+        let config: Config = serde_json::from_str(&format!(r#"{{"min_nodes": {value}}}"#)).expect("a config");
+        assert_eq!(config.min_nodes, expected);
+        let text = serde_json::to_string(&config).expect("text");
+        assert_eq!(serde_json::from_str::<Config>(&text).expect("a config"), config);
+        let bytes = postcard::to_allocvec(&config).expect("bytes");
+        assert_eq!(postcard::from_bytes(&bytes), Ok(config));
+    }
+    assert_eq!(refused(&unset.min_nodes(0)), "min_nodes");
+}
+
 #[test]
 fn a_file_with_a_mistake_is_refused() {
     for (text, named) in [

@@ -92,6 +92,9 @@ impl Page {
                 Ok(explanation) => response(StatusCode::OK, TEXT, explanation.to_string()),
                 Err(CountError::Name(error)) => response(StatusCode::BAD_REQUEST, TEXT, error.to_string()),
                 Err(CountError::Stopped) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, STOPPED),
+                Err(error @ CountError::NoPeer) => {
+                    response(StatusCode::SERVICE_UNAVAILABLE, TEXT, error.to_string())
+                }
             },
             (_, Some(_)) => response(StatusCode::NOT_FOUND, TEXT, "unknown query parameter"),
             (_, None) => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, STOPPED),

@@ -112,7 +112,7 @@ impl Admission {
     /// not report that a starting node is alone.
     fn handle_unanswered(driver: &Driver) {
         if driver.node.with_published(|published| !published.settled && published.view.len() <= 1) {
-            driver.majority.set_started_alone();
+            driver.started_alone();
         }
     }
 

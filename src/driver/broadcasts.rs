@@ -15,6 +15,7 @@ use std::task::{Context, Poll};
 use tokio::sync::{Notify, oneshot};
 
 use super::fanout::LocalMode;
+use super::readiness::PeerWait;
 use super::receipts::{Outcome, Receipts};
 use super::stats::Stats;
 use super::waits::Wait;
@@ -322,6 +323,16 @@ impl Broadcasts {
         mode: LocalMode,
         approach: Approach<'_>,
     ) -> Result<Started, NotStarted> {
+        // The receipt of a node that has not met its cluster would name no missing node.
+        if broadcast.ticket.is_some() && matches!(broadcast.audience, Audience::Group) {
+            match driver.readiness.peer_wait() {
+                PeerWait::Discovering => {
+                    return Err(NotStarted::Refused(Box::new(broadcast), Refusal::Relay(None)));
+                }
+                PeerWait::Alone => return Err(NotStarted::Failed(BroadcastError::NoPeer)),
+                PeerWait::Over => {}
+            }
+        }
         let for_here = !matches!(&broadcast.audience, Audience::Node(peer) if peer != driver.node.me());
         if for_here && !driver.deliveries.accepts_own(&broadcast.group) {
             return Err(NotStarted::Refused(Box::new(broadcast), Refusal::FanOut));

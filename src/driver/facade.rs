@@ -14,7 +14,7 @@ use super::broadcasts::Cutoff;
 use super::calls::Answer;
 use super::extension::{Extension, HandOver};
 use super::member::Member;
-use super::readiness::Reason;
+use super::readiness::{PeerWait, Reason};
 use super::receipts::Outcome;
 use super::session::Session;
 use super::stats::Counters;
@@ -265,19 +265,52 @@ impl Driver {
 
 // Readiness and the majority.
 impl Driver {
-    /// Waits for the initial discovery, before which an empty result would look complete. Returns the timeout if it
-    /// passes first.
+    /// Waits for the initial discovery and the end of the [`PeerWait`], before which an empty result would look
+    /// complete. Returns `join_timeout` if that passes first.
     pub(crate) async fn until_discovered(&self) -> Result<(), Duration> {
-        if self.node.with_published(|published| published.settled) {
+        let is_discovered = || self.node.with_published(|published| published.settled) && !self.awaits_peer();
+        self.until(self.config.join_timeout, is_discovered).await
+    }
+
+    /// Waits for the end of the [`PeerWait`]. Returns `timeout` if that passes first.
+    pub(crate) async fn until_peer(&self, timeout: Duration) -> Result<(), Duration> {
+        self.until(timeout, || !self.awaits_peer()).await
+    }
+
+    pub(crate) fn awaits_peer(&self) -> bool {
+        self.readiness.peer_wait() != PeerWait::Over
+    }
+
+    /// Waits until a condition on this node's status holds, or the node is stopped or superseded.
+    async fn until(&self, timeout: Duration, holds: impl Fn() -> bool) -> Result<(), Duration> {
+        if holds() {
             return Ok(());
         }
         let mut states = self.state.subscribe();
-        let timeout = self.config.join_timeout;
-        let settled = states.wait_for(|state| state.settled || state.stopped || state.superseded);
-        tokio::time::timeout(timeout, settled).await.map(drop).map_err(|_| timeout)
+        let has_ended = states.wait_for(|state| state.stopped || state.superseded);
+        let has_held = async {
+            loop {
+                // Created before the check, so that it sees every later change.
+                let pulse = self.pulse.notified();
+                if holds() {
+                    return;
+                }
+                pulse.await;
+            }
+        };
+        let either = async {
+            tokio::select! {
+                biased;
+                _ = has_ended => {}
+                () = has_held => {}
+            }
+        };
+        // Boxed, so that the wait does not enlarge the future of every call.
+        Box::pin(tokio::time::timeout(timeout, either)).await.map_err(|_| timeout)
     }
 
-    /// True while the transport may still report that this node has started alone.
+    /// True while the transport may still report that this node has started alone, or the node waits for a peer after
+    /// that report.
     #[cfg(feature = "cache")]
     pub(crate) fn may_start_alone(&self) -> bool {
         self.readiness.may_start_alone()
@@ -341,8 +374,10 @@ impl Driver {
 
     /// Makes this side of a split the majority, in the scope and in every extension.
     pub(crate) fn accept_loss(&self) {
-        self.admission.accept_loss(self);
+        self.readiness.accept_loss();
         self.majority.accept_loss(self);
+        // After the others, because it publishes the node's status.
+        self.admission.accept_loss(self);
         for extension in self.extensions() {
             extension.accept_loss(self);
         }

@@ -8,6 +8,7 @@ use smallvec::SmallVec;
 use super::backlog::Input;
 use super::introduction::Introduction;
 use super::out::Out;
+use super::readiness::Reason;
 use super::{Driver, majority, undecodable};
 use crate::node::Time;
 use crate::node::relay::Arrival;
@@ -81,6 +82,15 @@ impl Driver {
         self.calls.peer_down(peer);
         for extension in self.extensions() {
             extension.peer_down(self, peer);
+        }
+    }
+
+    /// Handles a start at which none of the known nodes has answered.
+    pub(super) fn started_alone(&self) {
+        self.majority.set_started_alone();
+        // With `min_nodes`, the application has asked for a wait, which is then part of an ordinary start.
+        if self.readiness.handle_started_alone() && self.config.min_nodes.is_none() {
+            tracing::warn!(scope = self.scope, node = %self.node.me().node, "{}", Reason::NoPeer);
         }
     }
 

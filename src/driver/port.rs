@@ -114,7 +114,7 @@ impl Receiver for Port {
     }
 
     fn started_alone(&self) {
-        self.report(|driver| driver.majority.set_started_alone());
+        self.report(|driver| driver.started_alone());
     }
 
     fn expect_dials(&self, within: Duration) {

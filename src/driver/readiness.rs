@@ -3,6 +3,9 @@
 //! The routing core is `Ready` as soon as its view agrees, even if that view has one member because every
 //! peer refused the link. This gate reports such a node as `Converging` to the application. It never affects
 //! the core, so joins and broadcasts keep working.
+//!
+//! A node that may have a cluster which it has not met is an exception, because its results would look complete. See
+//! [`PeerWait`].
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -184,6 +187,9 @@ pub enum Reason {
         /// The refused peers.
         peers: Vec<Peer>,
     },
+    /// None of this node's seeds has answered, so it [waits for a peer](crate::guide::operations#silent-seeds).
+    #[error("no seed has answered, so this node waits for a peer; set min_nodes to 1 if it may start alone")]
+    NoPeer,
 }
 
 fn describe_outdated(peers: &[Peer]) -> String {
@@ -195,14 +201,30 @@ fn names<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {
     peers.into_iter().map(|peer| peer.node.as_str()).collect::<Vec<_>>().join(", ")
 }
 
+/// A starting node's wait for its first peer. Caches, receipts and cluster-wide results need it to be over.
+///
+/// ```text
+///   Discovering ── no seed has answered ──▶ Alone ── a peer, or `accept_loss` ──▶ Over
+///        └───────────── a peer, or the end of discovery without seeds ─────────────┘
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PeerWait {
+    Discovering,
+    Alone,
+    /// Also the only state of a node whose `min_nodes` is 1.
+    Over,
+}
+
 /// Decides the status that the application sees.
 pub(crate) struct ReadinessGate {
-    min_nodes: usize,
+    min_nodes: Option<usize>,
     heartbeat_interval: Duration,
     state: Mutex<State>,
     superseded_by: OnceLock<Peer>,
     /// The result of [`Outdated::shuts_out`], which every call to a cache reads.
     is_shut_out: AtomicBool,
+    /// False if the [`PeerWait`] is over. It keeps the lock off the path of a broadcast.
+    is_waiting: AtomicBool,
 }
 
 /// A disagreement between the nodes about the view.
@@ -225,6 +247,8 @@ struct State {
     /// True until that report or the first peer. The transport may still say that this node has started alone, so the
     /// node waits beyond `singleton_timeout`. One with peers must not: they need its vote and its replicas.
     may_start_alone: bool,
+    /// True in [`PeerWait::Alone`].
+    awaits_peer: bool,
     /// True while a connected peer has not told its capabilities, and so is not in the view yet.
     is_asking: bool,
     outdated: Outdated,
@@ -246,27 +270,65 @@ impl ReadinessGate {
             state: Mutex::default(),
             superseded_by: OnceLock::new(),
             is_shut_out: AtomicBool::new(false),
+            is_waiting: AtomicBool::new(false),
         }
     }
 
     /// Keeps the node from being ready until the transport reports the end of discovery. A node with peers waits at most
     /// `singleton_timeout`.
     pub(super) fn expect_discovery(&self) {
-        let mut state = self.state.lock();
-        state.expects_discovery = true;
-        state.may_start_alone = true;
+        self.update(|state| {
+            state.expects_discovery = true;
+            state.may_start_alone = true;
+        });
     }
 
     /// Notes that discovery has ended.
     pub(super) fn handle_discovery_settled(&self) {
-        self.state.lock().may_start_alone = false;
+        self.update(|state| state.may_start_alone = false);
+    }
+
+    /// Notes that no seed has answered. Returns `true` if the node begins to wait for a peer.
+    pub(super) fn handle_started_alone(&self) -> bool {
+        self.update(|state| {
+            let begins = self.needs_peer() && !state.awaits_peer && !state.started && state.nodes <= 1;
+            state.awaits_peer |= begins;
+            begins
+        })
+    }
+
+    /// Ends the wait for a peer, because the operator has declared that none will come.
+    pub(super) fn accept_loss(&self) {
+        self.update(|state| state.awaits_peer = false);
+    }
+
+    fn needs_peer(&self) -> bool {
+        self.min_nodes != Some(1)
+    }
+
+    #[inline]
+    pub(crate) fn peer_wait(&self) -> PeerWait {
+        if !self.is_waiting.load(Ordering::Acquire) {
+            return PeerWait::Over;
+        }
+        self.peer_wait_in(&self.state.lock())
+    }
+
+    fn peer_wait_in(&self, state: &State) -> PeerWait {
+        if state.awaits_peer {
+            return PeerWait::Alone;
+        }
+        // The discovery of a node that is shut out has no end.
+        let is_discovering = state.may_start_alone && !self.is_shut_out();
+        if is_discovering && self.needs_peer() { PeerWait::Discovering } else { PeerWait::Over }
     }
 
     /// Notes the size of the current view.
     pub(super) fn handle_view(&self, nodes: usize) {
-        self.update_outdated(|state| {
+        self.update(|state| {
             state.nodes = nodes;
             state.may_start_alone &= nodes <= 1;
+            state.awaits_peer &= nodes <= 1;
         });
     }
 
@@ -277,19 +339,20 @@ impl ReadinessGate {
 
     /// Records a peer that is older than 0.1.5. Returns `true` if it is new.
     pub(super) fn handle_outdated(&self, peer: &Peer) -> bool {
-        self.update_outdated(|state| state.outdated.insert(peer))
+        self.update(|state| state.outdated.insert(peer))
     }
 
     /// Forgets the outdated peer with this name, if there is one.
     pub(super) fn forget_outdated(&self, node: &NodeId) {
-        self.update_outdated(|state| state.outdated.remove(node));
+        self.update(|state| state.outdated.remove(node));
     }
 
-    /// Changes the state, and decides again whether this node is shut out.
-    fn update_outdated<R>(&self, change: impl FnOnce(&mut State) -> R) -> R {
+    /// Changes the state, and decides again whether this node is shut out, and whether it waits for a peer.
+    fn update<R>(&self, change: impl FnOnce(&mut State) -> R) -> R {
         let mut state = self.state.lock();
         let result = change(&mut state);
         self.is_shut_out.store(state.outdated.shuts_out(state.nodes), Ordering::Release);
+        self.is_waiting.store(self.peer_wait_in(&state) != PeerWait::Over, Ordering::Release);
         result
     }
 
@@ -306,7 +369,8 @@ impl ReadinessGate {
 
     #[cfg(feature = "cache")]
     pub(super) fn may_start_alone(&self) -> bool {
-        self.state.lock().may_start_alone
+        let state = self.state.lock();
+        state.may_start_alone || state.awaits_peer
     }
 
     /// Notes that a peer's view has a node that this one does not reach.
@@ -333,7 +397,8 @@ impl ReadinessGate {
         state.lacks_link = false;
         state.past_waiting = false;
         let discovered = (published.settled && !state.may_start_alone) || !state.expects_discovery;
-        let joined = state.started || (discovered && published.view.len() >= self.min_nodes);
+        let has_nodes = !state.awaits_peer && published.view.len() >= self.min_nodes.unwrap_or(1);
+        let joined = state.started || (discovered && has_nodes);
         if !joined || state.problem.is_some() || state.is_asking || self.is_shut_out() {
             return Status::Converging;
         }
@@ -362,7 +427,7 @@ impl ReadinessGate {
         };
         state.dispute = Some(dispute);
         let has_lasted = now >= dispute.since + self.heartbeat_interval * DISPUTE_HEARTBEATS;
-        let has_nodes = state.started || published.view.len() >= self.min_nodes;
+        let has_nodes = state.started || published.view.len() >= self.min_nodes.unwrap_or(1);
         let past_waiting = has_lasted && has_nodes && !state.lacks_link && state.problem.is_none();
         state.started |= past_waiting;
         let was_past_waiting = std::mem::replace(&mut state.past_waiting, past_waiting);
@@ -383,9 +448,11 @@ impl ReadinessGate {
             reasons.push(Reason::Outdated { peers: state.outdated.peers() });
         }
         let nodes = published.view.len();
-        let min_nodes = self.min_nodes;
+        let min_nodes = self.min_nodes.unwrap_or(1);
         if !state.started && nodes < min_nodes {
             reasons.push(Reason::TooFewNodes { nodes, min_nodes });
+        } else if state.awaits_peer {
+            reasons.push(Reason::NoPeer);
         }
         if !state.started && status != Status::Ready && reasons.is_empty() {
             reasons.push(Reason::Starting);

@@ -246,6 +246,9 @@ pub enum BroadcastError {
         /// The nodes to upgrade.
         nodes: Vec<NodeId>,
     },
+    /// None of this node's seeds has answered, so it [waits for a peer](crate::guide::operations#silent-seeds).
+    #[error("nothing was sent: no seed has answered, so this node waits for a peer; try again later")]
+    NoPeer,
 }
 
 impl BroadcastError {
@@ -257,6 +260,7 @@ impl BroadcastError {
             BroadcastError::Busy
             | BroadcastError::NoSuchNode { .. }
             | BroadcastError::NodeLost { .. }
+            | BroadcastError::NoPeer
             | BroadcastError::Unsupported { .. } => true,
             BroadcastError::Stopped
             | BroadcastError::Interrupted
@@ -353,13 +357,17 @@ pub enum CountError {
     /// The group name is invalid.
     #[error("failed to count members: {0}")]
     Name(#[from] NameError),
+    /// This node [waits for a peer](crate::guide::operations#silent-seeds), and has met none within `join_timeout`.
+    #[error("failed to count members: no seed has answered, so this node waits for a peer; try again later")]
+    NoPeer,
 }
 
 impl CountError {
-    /// Always returns `false`. Nodes that do not respond are reported in
+    /// Returns `true` if the same call may succeed later. Nodes that do not respond are reported in
     /// [`MemberCount::missing`](crate::MemberCount::missing), not as an error.
     pub fn is_retryable(&self) -> bool {
         match self {
+            CountError::NoPeer => true,
             CountError::Stopped | CountError::Name(_) => false,
         }
     }

@@ -399,6 +399,7 @@ pub mod tcp {
     //! [apart]: crate::guide::failures#two-clusters-that-formed-apart
     //! [own-transport]: crate::guide::own_transport
     //! [security]: crate::guide::security
+    //! [silent-seeds]: crate::guide::operations#silent-seeds
     //! [tcp-module]: crate::transport::tcp
     //!
     #![doc = include_str!("tcp.md")]
@@ -429,6 +430,7 @@ pub mod troubleshooting {
     #![cfg_attr(feature = "tcp-no-provider", doc = "[refusals]: crate::guide::security#refused-connections")]
     //! [refusals]: crate#cargo-features
     //! [shared-options]: crate::guide::upgrade#options-that-must-be-equal-on-all-nodes
+    //! [silent-seeds]: crate::guide::operations#silent-seeds
     //! [sizing]: crate::guide::operations#sizing
     //! [split]: crate::guide::failures#the-network-splits
     //! [stalled]: crate::guide::cache#losing-too-many-replicas

@@ -115,6 +115,7 @@ impl From<BroadcastError> for Failure {
             BroadcastError::Stopped
             | BroadcastError::Busy
             | BroadcastError::NoSuchNode { .. }
+            | BroadcastError::NoPeer
             | BroadcastError::Superseded { .. }
             | BroadcastError::Unsupported { .. } => Self::new(Kind::Unavailable, error),
         }
@@ -125,7 +126,7 @@ impl From<CountError> for Failure {
     fn from(error: CountError) -> Self {
         match error {
             CountError::Name(error) => error.into(),
-            CountError::Stopped => Self::new(Kind::Unavailable, error),
+            CountError::Stopped | CountError::NoPeer => Self::new(Kind::Unavailable, error),
         }
     }
 }

@@ -222,7 +222,8 @@ impl Muster {
     /// `Strong` cache does so only if its voters can decide, and otherwise logs a warning. **If the absent nodes are
     /// still running, both sides accept writes**, and one side's lose when they meet.
     ///
-    /// The call also lets this node serve if it has met only [older nodes](crate::guide::upgrade#older-clusters).
+    /// The call also lets this node serve if it has met only [older nodes](crate::guide::upgrade#older-clusters), and
+    /// ends its [wait for a first peer](crate::guide::operations#silent-seeds).
     ///
     /// Without this call, a cache with `require_majority` that is outside its majority fails its calls with `NoQuorum`.
     /// It also fails [`safe_to_restart`](crate::Health::safe_to_restart), unless none of the survivors had it open, and
@@ -287,7 +288,8 @@ impl SeedWait {
 }
 
 fn has_started_alone(driver: &Driver) -> bool {
-    driver.majority.minority() == Some(Reason::StartedAlone)
+    // A node that waits for a peer has no data.
+    driver.majority.minority() == Some(Reason::StartedAlone) && !driver.awaits_peer()
 }
 
 /// Makes `result` an error with `count` in `field`, unless that is zero.

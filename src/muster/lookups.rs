@@ -27,7 +27,8 @@ impl Muster {
     /// so is one that has [vanished](crate::guide::failures#missing-nodes). The other nodes are still counted.
     ///
     /// # Errors
-    /// Returns a [`CountError`] if the scope has stopped or the group name is invalid.
+    /// Returns a [`CountError`] if the scope has stopped, the group name is invalid, or this node still waits for its
+    /// first peer after `join_timeout`.
     ///
     /// # Cancel safety
     /// This method is cancel safe. Dropping the future abandons the outstanding queries, which change no
@@ -50,6 +51,7 @@ impl Muster {
         let driver = self.driver();
         let group = group.into();
         group.check(driver.config.max_group_len)?;
+        driver.until_peer(driver.config.join_timeout).await.map_err(|_| CountError::NoPeer)?;
         if driver.is_stopped() {
             return Err(CountError::Stopped);
         }

@@ -62,9 +62,8 @@ impl Muster {
     /// Waits until this node is [`Status::Ready`].
     ///
     /// `Ready` means that all nodes in this node's view agree on it. A node that every peer refuses does not
-    /// become ready. One that reaches no peer within `singleton_timeout` becomes ready alone; set
-    /// [`min_nodes`](crate::MusterBuilder::min_nodes) to prevent that. Your own transport can
-    /// [extend that wait](crate::transport::Receiver::discovery_started).
+    /// become ready. One that has no seed but itself is ready alone. One whose seeds are silent
+    /// [waits for a peer](crate::guide::operations#silent-seeds), unless [`min_nodes`](crate::MusterBuilder::min_nodes) is 1.
     ///
     /// # Errors
     /// Returns [`NotReady`], with the reasons, if `timeout` elapses, the scope stops or another process takes

@@ -24,8 +24,8 @@
 //! cases:
 //!
 //! * A minority has taken over, or a process is paused.
-//! * A node starts while it is cut off, and takes itself for the whole cluster until they meet.
-//!   [`min_nodes`](crate::MusterBuilder::min_nodes) prevents that.
+//! * New nodes start while they are cut off, and take themselves for the whole cluster until they meet it. A
+//!   [`min_nodes`](crate::MusterBuilder::min_nodes) of more than half of all nodes prevents that.
 //!
 //! A node that begins to serve while its scope misses nodes, and meets no owner, counts as a minority. A TCP node that
 //! has met no other may be a restarted seed, so it acquires nothing until the others have had the time to dial it:

@@ -231,8 +231,8 @@ impl Watcher {
             leaving.extend(members.keys().filter(|peer| !takers.contains(*peer)).cloned());
         }
         // The scope's nodes do not agree on a view while a link is missing, so the members' agreement counts instead.
-        let has_agreed =
-            lacks_links && roster.is_agreed() && members.len() + 1 >= host.driver.config.min_nodes;
+        let min_nodes = host.driver.config.min_nodes.unwrap_or(1);
+        let has_agreed = lacks_links && roster.is_agreed() && members.len() + 1 >= min_nodes;
         let mut facts = MembershipFacts {
             members_hash: roster.hash(),
             complete: roster.is_complete(),

@@ -291,8 +291,8 @@ impl Muster {
     /// after `timeout`, with the replies so far.
     ///
     /// # Errors
-    /// Returns a [`RequestError`] only if nothing was sent: an argument is invalid, or the scope has stopped. The
-    /// errors of single nodes are in [`Replies::failed`].
+    /// Returns a [`RequestError`] only if nothing was sent: an argument is invalid, the scope has stopped, or this node
+    /// still waits for its first peer after `timeout`. The errors of single nodes are in [`Replies::failed`].
     ///
     /// # Panics
     /// May panic if it is polled outside a [Tokio runtime](Muster#tokio-runtime) with timers.
@@ -312,6 +312,10 @@ impl Muster {
         let address = Address { handler: handler.into(), group: Some(group.clone()) };
         let max = driver.config.max_payload_len;
         let request = Outgoing::new(driver, address, payload.into(), max, timeout)?;
+        driver.until_peer(timeout).await.map_err(|_| RequestError::NoPeer)?;
+        if driver.is_stopped() {
+            return Err(RequestError::Stopped);
+        }
         Ok(Arc::new(request).ask_holders(&group, VecSet::new()).await)
     }
 }

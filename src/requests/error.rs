@@ -100,6 +100,9 @@ pub enum RequestError {
         /// The node that was asked.
         node: NodeId,
     },
+    /// This node [waits for a peer](crate::guide::operations#silent-seeds), so it cannot know which nodes have the group.
+    #[error("nothing was sent: no seed has answered, so this node waits for a peer; try again later")]
+    NoPeer,
 }
 
 impl RequestError {
@@ -115,6 +118,7 @@ impl RequestError {
             | Self::Name(_)
             | Self::PayloadTooLarge { .. }
             | Self::ShuttingDown { .. }
+            | Self::NoPeer
             | Self::Stopped => false,
         }
     }

@@ -203,7 +203,7 @@ pub enum TransportError {
 /// # Implementing the trait directly
 ///
 /// An `Endpoint` also makes the following reports. They are optional for other transports, but readiness and gap
-/// reports are less exact without them. `require_majority` needs the first two to stop a node that starts cut off.
+/// reports are less exact without them. Without the first two, a node that starts cut off serves alone.
 /// If neither `discovery_started` nor `discovery_settled` is reported, joins and caches wait for `singleton_timeout`.
 ///
 /// | report | when |
@@ -364,7 +364,8 @@ pub trait Receiver: Send + Sync + 'static {
     /// [`Inbound::singleton_timeout`].
     fn discovery_started(&self) {}
     /// Reports, before [`Receiver::discovery_settled`], that other nodes or seeds are known and none has answered. The
-    /// node is then outside the [majority](crate::guide::failures#the-majority) until it meets another.
+    /// node then [waits for a peer](crate::guide::operations#silent-seeds). If its `min_nodes` is 1, it serves instead, outside
+    /// the [majority](crate::guide::failures#the-majority) until it meets another.
     fn started_alone(&self) {}
     /// Reports, before [`Receiver::discovery_settled`], that nodes which knew an earlier process at this address may
     /// take `within` to dial it again. Until then, a node that has met no other acquires no
@@ -409,7 +410,7 @@ pub struct Inbound {
     receiver: Weak<dyn Receiver>,
     terms: Arc<Terms>,
     singleton_timeout: Duration,
-    min_nodes: usize,
+    min_nodes: Option<usize>,
     link_access: LinkAccess,
 }
 
@@ -420,7 +421,7 @@ impl Inbound {
             receiver,
             terms: Arc::new(terms),
             singleton_timeout: Duration::ZERO,
-            min_nodes: 1,
+            min_nodes: Some(1),
             link_access: LinkAccess::default(),
         }
     }
@@ -429,13 +430,13 @@ impl Inbound {
         self.link_access.clone()
     }
 
-    /// Sets how long the transport should retry unreachable seeds before the node starts alone.
+    /// Sets how long the transport should retry unreachable seeds before it reports them as silent.
     pub(crate) fn with_singleton_timeout(self, singleton_timeout: Duration) -> Self {
         Self { singleton_timeout, ..self }
     }
 
     /// Sets the scope's `min_nodes`, which decides whether silent seeds need a warning.
-    pub(crate) fn with_min_nodes(self, min_nodes: usize) -> Self {
+    pub(crate) fn with_min_nodes(self, min_nodes: Option<usize>) -> Self {
         Self { min_nodes, ..self }
     }
 

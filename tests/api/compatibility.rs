@@ -168,7 +168,7 @@ async fn a_busy_or_silent_peer_is_asked_again_and_not_taken_for_old() {
 async fn a_node_whose_only_peer_vanishes_unanswered_has_started_alone() {
     let (a, b) = Scripted::start_unanswered().await;
     b.inbound.get().unwrap().peer_down(&peer("b"));
-    a.until_ready(MOMENT).await.unwrap();
+    assert_eq!(a.until_ready(MOMENT).await.unwrap_err().reasons, [Reason::NoPeer]);
     assert_eq!(a.health().majority.reasons, [Reason::StartedAlone]);
 }
 

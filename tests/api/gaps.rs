@@ -12,7 +12,7 @@ use muster_router::{
 use tokio::time::sleep;
 
 use crate::support::{
-    GatedTransport, WATCHDOG, cluster, eventually, group_routed_by, node_id, settle, start,
+    GatedTransport, WATCHDOG, cluster, eventually, group_routed_by, node_id, settle, start, start_alone,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ async fn watch(muster: &Muster, group: &str) -> (GapLog, Membership) {
 }
 
 async fn start_ready(network: &Network, name: &str) -> Muster {
-    let muster = start(network, name).await;
+    let muster = start_alone(network, name).await;
     muster.until_ready(WATCHDOG).await.unwrap();
     muster
 }

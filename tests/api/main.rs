@@ -37,5 +37,6 @@ mod ring;
 #[cfg(feature = "cache")]
 mod rollouts;
 mod sessions;
+mod silent_seeds;
 #[path = "../support/mod.rs"]
 mod support;

@@ -348,7 +348,7 @@ async fn a_node_that_has_started_alone_is_the_minority() {
     fill(&all[0], KEYS, "cluster").await;
     sleep(Duration::from_secs(1)).await;
     NAMES.into_iter().for_each(|name| network.cut("0", name));
-    nodes.push(start(&network, "0").await);
+    nodes.push(start_alone(&network, "0").await);
     all.push(open(&nodes[3], &lenient()).await);
     ready(&all[3..]).await;
     fill(&all[3], 2 * KEYS, "alone").await;
@@ -814,7 +814,7 @@ async fn require_majority_refuses_writes_on_a_node_that_restarts_while_it_is_cut
     let Split { network, mut nodes, mut all, .. } = Split::prepare(strict.clone(), 0).await;
     split(&network, &nodes, &["a"], &["b", "c"]).await;
     nodes[0].shutdown().await;
-    nodes[0] = start(&network, "a").await;
+    nodes[0] = start_alone(&network, "a").await;
     all[0] = open(&nodes[0], &strict).await;
     nodes[0].until_ready(WATCHDOG).await.unwrap();
     sleep(Duration::from_secs(60)).await;

@@ -190,7 +190,7 @@ async fn cluster_and_lone_node() -> (Network, Vec<Muster>, Cache, Muster) {
     for other in ["a", "b", "c"] {
         network.cut("d", other);
     }
-    let lone = start(&network, "d").await;
+    let lone = start_alone(&network, "d").await;
     fill(&open(&lone, &config).await, KEYS, "alone").await;
     (network, nodes, all.remove(0), lone)
 }
@@ -285,4 +285,75 @@ async fn a_node_that_is_still_discovering_does_not_stall_a_failover() {
         fill(&all[0], KEYS, "after").await;
         assert_eq!(count_readable(&cache, KEYS, "after").await, KEYS);
     }
+}
+
+// Catches: a node that takes the silence of its seeds for an empty cluster, and one that delays its own stop for data
+// that it cannot have.
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_seeds_are_silent_grants_no_lock() {
+    use futures_util::future::join_all;
+    use muster_router::cache::{CacheConfig, KeyValue};
+
+    async fn locks(node: &Muster) -> KeyValue<u64, String> {
+        node.cache(CacheConfig::new("locks")).await.unwrap().keyvalue("locks").unwrap()
+    }
+    async fn granted(locks: &KeyValue<u64, String>) -> usize {
+        let take = async |key| locks.put_if_absent(&key, &"held".to_owned()).await == Ok(true);
+        join_all((0..100).map(take)).await.into_iter().filter(|is_granted| *is_granted).count()
+    }
+
+    let network = Network::new();
+    let a = start(&network, "a").await;
+    let on_a = locks(&a).await;
+    assert_eq!(granted(&on_a).await, 100);
+    for (one, other) in [("a", "b"), ("a", "c"), ("b", "c")] {
+        network.cut(one, other);
+    }
+    let nodes = [a, start(&network, "b").await, start(&network, "c").await];
+    let (on_b, _on_c) = tokio::join!(locks(&nodes[1]), locks(&nodes[2]));
+    sleep(10 * SECOND).await;
+    assert_eq!(granted(&on_b).await, 0);
+    on_b.get(&0).await.unwrap_err();
+    tokio::time::timeout(SECOND, nodes[2].graceful_shutdown(WATCHDOG)).await.unwrap().unwrap();
+
+    network.heal_all();
+    settle(&nodes[..2]).await;
+    assert_eq!(granted(&on_b).await, 0);
+    assert_eq!(on_b.get(&0).await, Ok(Some("held".to_owned())));
+}
+
+// Catches: a first publish or a second actor of a key, on a node that has not met its cluster.
+#[cfg(feature = "history")]
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_seeds_are_silent_accepts_no_publish_and_starts_no_actor() {
+    use muster_router::actors::{Actor, Context, Event};
+
+    struct Room;
+    impl Actor for Room {
+        type Message = ();
+        type Reply = ();
+        type Error = ();
+        type State = ();
+    }
+    async fn run(mut context: Context<Room>) -> Result<(), ()> {
+        while let Event::Message((), reply) = context.next().await {
+            reply.send(Ok(()));
+        }
+        Ok(())
+    }
+
+    let network = Network::new();
+    let _a = start(&network, "a").await;
+    network.cut("a", "b");
+    let b = start(&network, "b").await;
+    let history = b.history("rooms").await.unwrap();
+    let _serving = b.serve_actors("rooms", |context, _| run(context)).unwrap();
+    let room = b.actor::<Room>("rooms", 1);
+    sleep(WATCHDOG).await;
+    history.publish("room", "lost").await.unwrap_err();
+    assert!(!room.call(()).await.unwrap_err().may_have_run());
+
+    network.heal_all();
+    room.call(()).await.unwrap();
+    history.publish("room", "first").await.unwrap();
 }

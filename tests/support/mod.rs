@@ -92,6 +92,11 @@ pub async fn start(network: &Network, name: &str) -> Muster {
     Muster::builder("rooms").transport(network.node(name)).start().await.expect("starts")
 }
 
+/// Starts a node that serves even if it reaches none of the others.
+pub async fn start_alone(network: &Network, name: &str) -> Muster {
+    Muster::builder("rooms").transport(network.node(name)).min_nodes(1).start().await.expect("starts")
+}
+
 /// Starts the named nodes and waits until they are ready with the same view.
 pub async fn cluster<const N: usize>(network: &Network, names: [&str; N]) -> [Muster; N] {
     let mut all = Vec::new();

@@ -14,6 +14,7 @@ use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, mpsc, watch};
 
+use muster_router::Reason;
 use muster_router::history::History;
 use muster_router::transport::Transport;
 use muster_router::transport::memory::Network;
@@ -275,7 +276,12 @@ impl Cluster {
     /// Starts a new incarnation of the slot's node, with its history and its HTTP server.
     async fn bring_up(self: &Arc<Self>, slot: &Slot) -> Result<Arc<Node>, Failure> {
         let muster = Muster::builder("chat").transport(self.network.transport(&slot.name)?).start().await?;
-        muster.until_ready(READY_TIMEOUT).await?;
+        // The first process of a cluster waits for the second, however long that takes.
+        while let Err(error) = muster.until_ready(READY_TIMEOUT).await {
+            if error.reasons != [Reason::NoPeer] {
+                return Err(error.into());
+            }
+        }
         let node = Arc::new(Node {
             name: slot.name.clone(),
             history: muster.history("rooms").await?,

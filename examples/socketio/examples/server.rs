@@ -14,7 +14,7 @@
 //! |---|---|---|
 //! | `MESH`, `HTTP` | `127.0.0.1:7001`, `127.0.0.1:8001` | the addresses for other servers and for clients |
 //! | `ADVERTISE` | `MESH` | the address at which other servers reach this one; required with `MESH=0.0.0.0:7001` |
-//! | `MIN_NODES` | 1 | serve once the cluster has this size |
+//! | `MIN_NODES` | none | serve once the cluster has this size; with 1, also if the seeds are silent |
 //! | `TIMEOUT_SECS` | 5 | the timeout of requests and acknowledgements |
 //! | `GAP_EVENT` | none | announce a gap with this event instead of a reconnect |
 //! | `TICK_MILLIS` | 1000 | the interval of the numbered `tick` events |

@@ -1,7 +1,8 @@
 //! Decides when the seeds that did not answer at the start need a warning. Sans-IO.
 //!
 //! Nodes rarely start at the same moment, so a silent seed is no fault by itself. It needs a warning at once if the
-//! options let this node serve apart from most of the cluster, and otherwise if it is still silent after a minute.
+//! options let this node serve apart from most of the cluster, or if the node waits for a peer although `min_nodes` has
+//! not asked for that. Otherwise it needs one if it is still silent after a minute.
 
 use std::time::Duration;
 
@@ -24,6 +25,8 @@ pub(super) struct Reach {
 pub(super) enum Warning {
     /// No seed has answered, and the node serves alone.
     Alone(Vec<String>),
+    /// No seed has answered, and the node waits for a peer because `min_nodes` is unset.
+    Waiting(Vec<String>),
     /// The node can serve in a cluster that has no majority of the known nodes.
     MinNodesTooLow(Vec<String>),
     /// The seeds have been silent for a minute.
@@ -32,7 +35,7 @@ pub(super) enum Warning {
 
 #[derive(Debug)]
 pub(super) struct SilentSeeds {
-    min_nodes: usize,
+    min_nodes: Option<usize>,
     /// The seeds that have been silent at every check, unless a warning has named them.
     watched: Vec<String>,
     settled_at: Time,
@@ -40,7 +43,7 @@ pub(super) struct SilentSeeds {
 }
 
 impl SilentSeeds {
-    pub(super) fn new(min_nodes: usize) -> Self {
+    pub(super) fn new(min_nodes: Option<usize>) -> Self {
         Self { min_nodes, watched: Vec::new(), settled_at: Time::ZERO, checked_at: Time::ZERO }
     }
 
@@ -48,6 +51,9 @@ impl SilentSeeds {
     pub(super) fn handle_settled(&mut self, reach: Reach, now: Time) -> Option<Warning> {
         if reach.silent.is_empty() {
             return None;
+        }
+        if reach.nodes == 1 && self.min_nodes.is_none() {
+            return Some(Warning::Waiting(reach.silent));
         }
         if self.serving_nodes(&reach) == 1 {
             return Some(Warning::Alone(reach.silent));
@@ -84,6 +90,6 @@ impl SilentSeeds {
 
     /// Returns the size of the smallest cluster in which this node can begin to serve.
     fn serving_nodes(&self, reach: &Reach) -> usize {
-        reach.nodes.max(self.min_nodes)
+        reach.nodes.max(self.min_nodes.unwrap_or(2))
     }
 }

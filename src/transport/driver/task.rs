@@ -386,6 +386,10 @@ fn log_seeds(driver: &LinkDriver, warning: Option<Warning>) {
         Some(Warning::Alone(seeds)) => {
             tracing::warn!(%me, seeds = seeds.join(", "), "no seed answered; starting alone. {MIN_NODES_ADVICE}");
         }
+        Some(Warning::Waiting(seeds)) => tracing::warn!(
+            %me, seeds = seeds.join(", "),
+            "these seeds have not answered; start them, repair the network, or correct the list of seeds"
+        ),
         Some(Warning::MinNodesTooLow(seeds)) => {
             tracing::warn!(%me, seeds = seeds.join(", "), "some seeds have not answered. {MIN_NODES_ADVICE}");
         }

@@ -103,12 +103,13 @@
 //! |---|---|---|
 //! | It has no seed but itself. | At once. If the seed is not its advertised address, after three rounds of probes (300 ms) have led back to it too. | Ready, alone. |
 //! | A seed answers. | When the peers that the seed lists have been tried. Other seeds get 250 ms more to answer. | Ready with the cluster. |
-//! | No seed can be reached or resolved. | With the first answer, or after `singleton_timeout` (5 s). Retries are at most 200 ms apart until then. | After the timeout: ready and alone, with a warning that lists the seeds. With `min_nodes` above 1, it keeps waiting. |
+//! | No seed can be reached or resolved. | With the first answer, or after `singleton_timeout` (5 s). Retries are at most 200 ms apart until then. | [Waiting for a peer](crate::guide::operations#silent-seeds). With `min_nodes(1)`: ready and alone, with a warning that lists the seeds. |
 //! | Every seed that answers refuses it, for example for its secret, TLS, scope or `vnodes`. | At once. | Not ready and not serving until its first link. `until_ready` and `health()` give the refusals. |
 //!
-//! Silent seeds need a warning at once only if `min_nodes` lets the node serve alone, or with fewer than half of the
-//! nodes that it knows of. Otherwise the warning comes if they stay silent for a minute. A name's failed lookups are
-//! also logged after a minute. A handshake that is interrupted or times out is counted, and logged at debug level.
+//! Silent seeds need a warning at once only if `min_nodes` is unset and none answers, or if it lets the node serve alone
+//! or with fewer than half of the nodes that it knows of. Otherwise the warning comes if they stay silent for a minute.
+//! A name's failed lookups are also logged after a minute. A handshake that is interrupted or times out is counted, and
+//! logged at debug level.
 //!
 //! Only a node's own dials during its start count as refusals, so a misconfigured newcomer never makes a running node
 //! unready. A node without TLS closes a TLS connection silently. To tell that from a proxy without a backend, a

@@ -367,7 +367,7 @@ fn a_bad_setting_is_named() {
         (&[("HTTP", "8080")], "HTTP is \"8080\""),
         (&[("HTTP", &taken)], "HTTP is \"127.0.0.1:"),
         (&[("MESH", "7001")], "MESH is \"7001\""),
-        (&[("MESH", &taken)], "cannot start with MIN_NODES=2, MESH=\"127.0.0.1:"),
+        (&[("MESH", &taken)], "cannot start with MESH=\"127.0.0.1:"),
         (&[("MESH", "0.0.0.0:7001")], "ADVERTISE is not set"),
         (&[("MESH", "0.0.0.0:7001"), ("ADVERTISE", "127.0.0.1:7001")], "SECRET_FILE is not set"),
         (&[("ADVERTISE", "127.0.0.1")], "ADVERTISE is \"127.0.0.1\""),

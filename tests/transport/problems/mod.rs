@@ -234,7 +234,7 @@ impl Transport for Stranded {
 async fn a_node_is_alone_only_after_singleton_timeout() {
     let (began, timeout) = (Instant::now(), Duration::from_secs(8));
     let transport = Stranded(Endpoint::new(node_id("a"), LinkConfig::default()));
-    let a = scope(transport, Config::default().singleton_timeout(timeout)).await;
+    let a = scope(transport, Config::default().min_nodes(1).singleton_timeout(timeout)).await;
     assert_eq!(began.elapsed(), Duration::ZERO, "the start itself does not wait");
     a.until_ready(WATCHDOG).await.unwrap();
     assert_eq!(began.elapsed(), timeout);
@@ -259,7 +259,7 @@ async fn a_pause_at_the_end_of_the_wait_for_a_seed_leaves_time_for_an_answer() {
     let timeout = Config::default().singleton_timeout;
     for (from, until) in [(4_750, 5_250), (4_750, 10_000), (4_010, 4_990)] {
         let transport = Stranded(Endpoint::new(node_id("a"), LinkConfig::default()));
-        let a = scope(transport, Config::default()).await;
+        let a = scope(transport, Config::default().min_nodes(1)).await;
         tokio::time::sleep(Duration::from_millis(from)).await;
         tokio::time::advance(Duration::from_millis(until - from)).await;
         let resumed = Instant::now();
@@ -305,12 +305,31 @@ impl Transport for SlowDiscovery {
 #[tokio::test(start_paused = true)]
 async fn readiness_waits_for_the_promised_end_of_discovery_but_joins_do_not() {
     let began = Instant::now();
-    let a = scope(SlowDiscovery(peer("a", 1)), Config::default()).await;
+    let a = scope(SlowDiscovery(peer("a", 1)), Config::default().min_nodes(1)).await;
     a.subscribe("room").await.unwrap();
     assert!(began.elapsed() < SlowDiscovery::DURATION);
     a.until_ready(WATCHDOG).await.unwrap();
     assert_eq!(began.elapsed(), SlowDiscovery::DURATION);
     assert_eq!(a.health().majority.reasons, [Reason::StartedAlone]);
+}
+
+// Catches: a wait that only the built-in transports have, or that the node's own timer ends.
+#[tokio::test(start_paused = true)]
+async fn a_node_waits_for_a_peer_on_any_transport_that_reports_silent_seeds() {
+    let logs = crate::logs::logs();
+    let transport = Stranded(Endpoint::new(node_id("a"), LinkConfig::default()));
+    let nodes = [
+        scope(transport, Config::default()).await,
+        scope(SlowDiscovery(peer("b", 1)), Config::default()).await,
+    ];
+    let waits = nodes.iter().map(async |node| {
+        let (removal, receipt) = tokio::join!(node.close_members("room"), node.broadcast("room", ""));
+        removal.unwrap_err();
+        assert_eq!(receipt, Err(muster_router::BroadcastError::NoPeer));
+        assert_eq!(node.until_ready(WATCHDOG).await.unwrap_err().reasons, [Reason::NoPeer]);
+        assert_eq!(logs.lines(&[&format!("node={}", node.node()), "waits for a peer"]).len(), 1);
+    });
+    futures_util::future::join_all(waits).await;
 }
 
 // Catches: a cache that starts as a majority of one, before the transport has said that its seeds are silent.
@@ -321,7 +340,7 @@ async fn a_cache_waits_for_the_promised_end_of_discovery() {
 
     for require_majority in [false, true] {
         let began = Instant::now();
-        let a = scope(SlowDiscovery(peer("a", 1)), Config::default()).await;
+        let a = scope(SlowDiscovery(peer("a", 1)), Config::default().min_nodes(1)).await;
         tokio::time::sleep(Config::default().singleton_timeout).await;
         let cache = a.cache(CacheConfig::new("shop").require_majority(require_majority)).await.unwrap();
         let stock: KeyValue<u64, u64> = cache.keyvalue("stock").unwrap();

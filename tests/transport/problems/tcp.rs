@@ -70,7 +70,8 @@ async fn a_wrong_secret_makes_only_the_newcomer_unready() {
     let with = |name, secret| tolerant_tcp(name).secret(Secret::new([secret; 16]).unwrap());
     let late = LateAddress::new();
     let at_a = tcp(with("a", 1).seed(late.address()));
-    let a = scope(at_a.clone(), Config::default().singleton_timeout(Duration::from_millis(1))).await;
+    let a =
+        scope(at_a.clone(), Config::default().min_nodes(1).singleton_timeout(Duration::from_millis(1))).await;
     a.subscribe("room").await.expect("discovery has settled");
     let at_x = tcp(with("x", 2).seed(address(&at_a)));
     let x = scope(at_x.clone(), patient()).await;

@@ -82,13 +82,13 @@ impl Net {
     }
 
     async fn start(&self, builder: TcpBuilder) -> (Muster, Arc<TcpTransport>) {
-        self.start_with_min_nodes(builder, 1).await
+        self.start_with_min_nodes(builder, None).await
     }
 
     async fn start_with_min_nodes(
         &self,
         builder: TcpBuilder,
-        min_nodes: usize,
+        min_nodes: Option<usize>,
     ) -> (Muster, Arc<TcpTransport>) {
         let (listener, mut incoming) = mpsc::channel(64);
         let (incoming, net) = (stream::poll_fn(move |context| incoming.poll_recv(context)), self.clone());
@@ -96,7 +96,9 @@ impl Net {
             Arc::new(builder.build_with(incoming, move |address| net.clone().dial(address)).unwrap());
         let node = muster_router::transport::Transport::node(&transport);
         self.listeners.lock().insert(address(node.as_str()), listener);
-        let builder = Muster::builder("rooms").transport(transport.clone()).min_nodes(min_nodes);
+        let mut config = muster_router::Config::default();
+        config.min_nodes = min_nodes;
+        let builder = Muster::builder("rooms").transport(transport.clone()).config(config);
         (builder.start().await.unwrap(), transport)
     }
 

@@ -6,7 +6,7 @@ const THREE: [&str; 3] = ["a", "b", "c"];
 
 async fn start(net: &Net, node: &str, seeds: &[&str], min_nodes: usize) -> Muster {
     let seeds = seeds.iter().map(|seed| address(seed));
-    net.start_with_min_nodes(builder(node).seeds(seeds), min_nodes).await.0
+    net.start_with_min_nodes(builder(node).seeds(seeds), Some(min_nodes)).await.0
 }
 
 async fn wait(seconds: u64) {
@@ -31,6 +31,25 @@ async fn a_staggered_start_and_a_rollout_cause_no_warning() {
     }
     wait(65).await;
     assert_eq!(logs.lines(&[]), [""; 0]);
+}
+
+// Catches: a wait that a node's own address begins, or that outlasts the start of a second node.
+#[tokio::test(start_paused = true)]
+async fn nodes_with_one_list_of_seeds_are_ready_from_the_second_on() {
+    let (net, logs) = (Net::default(), logs());
+    net.join("own", "own").await.until_ready(Duration::from_secs(1)).await.unwrap();
+    // The second round is a full restart.
+    for round in 1..=2 {
+        let a = net.start(builder("a").seeds(THREE.map(address))).await.0;
+        assert_eq!(a.until_ready(WATCHDOG).await.unwrap_err().reasons, [muster_router::Reason::NoPeer]);
+        assert_eq!(logs.lines(&["me=a", "these seeds", &address("b"), &address("c")]).len(), round);
+        let b = net.start(builder("b").seeds(THREE.map(address))).await.0;
+        for node in [&a, &b] {
+            node.until_ready(Duration::from_secs(1)).await.unwrap();
+        }
+        tokio::join!(a.shutdown(), b.shutdown());
+        net.listeners.lock().clear();
+    }
 }
 
 #[tokio::test(start_paused = true)]
