@@ -345,6 +345,12 @@ impl Driver {
         self.majority.view_and_side(self)
     }
 
+    /// True if this node is outside the majority in its current view.
+    #[cfg(feature = "presence")]
+    pub(crate) fn is_minority(&self) -> bool {
+        self.majority.is_minority_now(self)
+    }
+
     /// True if nodes outside the view may still be running, or may be about to dial this one. A service checks this
     /// before it acquires partitions on a node that has met no other.
     #[cfg(feature = "cache")]

@@ -175,6 +175,14 @@ impl Majority {
         self.reason(&self.stable.lock())
     }
 
+    /// True if this node is outside the majority in the current view, even if that change has not been reported yet.
+    #[cfg(feature = "presence")]
+    pub(super) fn is_minority_now(&self, driver: &Driver) -> bool {
+        let mut stable = self.stable.lock();
+        self.follow_view(driver, &mut stable);
+        self.reason(&stable).is_some()
+    }
+
     /// Like [`Majority::reason`], but `None` for a node that is stopping: it loses all its peers, which is no split.
     fn reason_while_running(&self, driver: &Driver, stable: &StableView) -> Option<Reason> {
         let reason = self.reason(stable)?;

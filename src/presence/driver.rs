@@ -72,6 +72,17 @@ impl State {
         let id = link_id(peer);
         self.senders.insert(id, Arc::new(Sender { id, session, task: LazyTask::default() }));
     }
+
+    /// Tells the node its side of a split. That is read under the lock, so that a slower thread cannot apply an older one.
+    fn update_side(&mut self, driver: &Driver) {
+        // The scope counts a returning peer before presence has its link. Until then, a count would miss its entries.
+        let lacks_link = |session: &Arc<Session>| {
+            session.capabilities().has_presence() && self.senders.get(&link_id(&session.peer)).is_none()
+        };
+        let is_minority =
+            driver.is_minority() || (self.node.is_minority() && driver.sessions().iter().any(lacks_link));
+        self.node.handle_side(is_minority);
+    }
 }
 
 /// The presence extension of one scope.
@@ -285,6 +296,7 @@ impl Extension for Presences {
             let _ = update(driver, |state| {
                 state.add_sender(&session.peer, Some(session.clone()));
                 state.node.handle_peer_up(session.peer.clone());
+                state.update_side(driver);
             });
         }
     }
@@ -294,6 +306,7 @@ impl Extension for Presences {
             let _ = update(driver, |state| {
                 state.senders.remove(&link_id(peer));
                 state.node.handle_peer_down(link_id(peer));
+                state.update_side(driver);
             });
         }
     }
@@ -304,6 +317,7 @@ impl Extension for Presences {
     }
 
     fn view_changed(&self, driver: &Driver) {
+        let _ = update(driver, |state| state.update_side(driver));
         if driver.node.with_published(|published| published.superseded) {
             let wakers = update(driver, |state| {
                 state.superseded = true;

@@ -86,8 +86,9 @@
 //!   group that fills again sooner reports neither change. The delay starts again if the group moves to another stream.
 //!   Use the same delay on all nodes.
 //! * **A group that fills again before its `Vacated` is read** reports neither change. A short visit reports both.
-//! * **In a split**, each side reports the groups that only have entries on the other side as vacated. When it heals,
-//!   `Occupied` is repeated for all groups with entries.
+//! * **In a split, a [minority](crate::guide::failures#the-majority) reports nothing**, and catches up once it is in the
+//!   majority again. The majority reports the groups that only have entries on the other side as vacated, as after a
+//!   crash. When the split heals, `Occupied` is repeated for all groups with entries.
 //!
 //! A pending report is on two nodes: the entry's node and one that it reaches. **If both stop before the report has
 //! moved on, it is lost**, so a group may never be reported as vacated. It moves within the time that failure detection

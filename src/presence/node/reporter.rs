@@ -14,6 +14,8 @@
 //! Tenures move between reporters one by one, so their absence proves nothing. A group is therefore reported as
 //! vacated only after a count that every node has answered. Events are derived from the state when they are read.
 //!
+//! A minority's stream yields nothing, as if it were not read. Its counts are repeated once it is in the majority.
+//!
 //! # Why the last event is true
 //!
 //! A listener that cannot count has a lower [`Rank`](super::message::Rank), so even with a link down all owners end
@@ -83,6 +85,8 @@ pub(super) struct Reporter {
     pub(super) leave_delay: Duration,
     /// True once this node has reported a group as vacated.
     pub(super) has_vacated: bool,
+    /// True while this node is outside the majority, so that its counts miss the entries on the other side.
+    pub(super) is_minority: bool,
     groups: BTreeMap<Group, Status>,
     /// The tenures of which this node is only the backup.
     backed_up: BTreeSet<(LinkId, Group)>,
@@ -311,6 +315,9 @@ impl Reporter {
     /// Returns the stream's next event. The call also shows that the application has handled the previous one.
     pub(super) fn poll_event(&mut self, links: &mut Links, queries: &mut Queries) -> Option<GroupEvent> {
         self.confirm(links);
+        if self.is_minority {
+            return None;
+        }
         if self.missed > 0 {
             return Some(GroupEvent::Lagged { missed: std::mem::take(&mut self.missed) });
         }

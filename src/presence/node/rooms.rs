@@ -144,6 +144,20 @@ impl Node {
         self.reporter.poll_event(&mut self.links, &mut self.queries)
     }
 
+    pub(crate) fn is_minority(&self) -> bool {
+        self.reporter.is_minority
+    }
+
+    /// Records whether this node is outside the majority. Its stream yields no events meanwhile.
+    pub(crate) fn handle_side(&mut self, is_minority: bool) {
+        let was_minority = std::mem::replace(&mut self.reporter.is_minority, is_minority);
+        if was_minority && !is_minority {
+            // Voids the counts that it has made as a minority.
+            self.links.epoch += 1;
+            self.links.effects.extend(self.reporter.stream.map(Effect::Wake));
+        }
+    }
+
     /// Tells a new peer of this node's stream.
     pub(super) fn greet(&mut self, to: LinkId) {
         if self.reporter.stream.is_some() {

@@ -108,6 +108,57 @@ async fn only_a_split_vacates_a_group_with_entries_and_the_heal_corrects_it() {
     assert_all_end_with(&events(&mut streams, DETECTION).await, '+');
 }
 
+/// Cuts `c` off for 40 s from `a` and `b`, which have users in 100 rooms. Returns those users, and the streams of the
+/// three nodes.
+async fn cut_off_from_100_rooms(network: &Network, nodes: &[Muster; 3]) -> (Vec<Tracked>, Vec<GroupWatcher>) {
+    let [a, b, c] = nodes;
+    let mut streams = listen(&[a, b, c]).await;
+    let mut users = Vec::new();
+    for (room, node) in [a, b].into_iter().cycle().take(100).enumerate() {
+        users.push(node.track(format!("room{room}"), "ada", "").await.unwrap());
+    }
+    assert_eq!(events(&mut streams, MOMENT).await.len(), 100);
+    network.cut("a", "c");
+    network.cut("b", "c");
+    assert_eq!(events(&mut streams[2..], DETECTION * 2).await, BTreeMap::new());
+    (users, streams)
+}
+
+// Catches: a minority that takes the rooms of the other side for empty, also by a count from before the heal, and one
+// that forgets its own changes.
+#[tokio::test(start_paused = true)]
+async fn a_minority_reports_nothing_and_catches_up_at_the_heal() {
+    let network = network_with_pings(1);
+    let nodes = cluster(&network, ["a", "b", "c"]).await;
+    let (_users, mut streams) = cut_off_from_100_rooms(&network, &nodes).await;
+    let _staying = nodes[2].track("entered", "bob", "").await.unwrap();
+    drop(nodes[2].track("visited", "bob", "").await.unwrap());
+    assert_eq!(events(&mut streams[2..], DETECTION).await, BTreeMap::new());
+
+    network.heal_all();
+    let mut events = events(&mut streams, DETECTION).await;
+    assert!(events.remove("visited").unwrap().ends_with("+-"));
+    assert!(events.contains_key("entered"));
+    assert!(!events.values().any(|signs| signs.contains('-')), "{events:?}");
+}
+
+// Catches: a stream that only a new link wakes.
+#[tokio::test(start_paused = true)]
+async fn a_minority_catches_up_when_it_accepts_the_loss() {
+    let network = network_with_pings(1);
+    let nodes = cluster(&network, ["a", "b", "c"]).await;
+    let (_users, mut streams) = cut_off_from_100_rooms(&network, &nodes).await;
+    drop(nodes[2].track("visited", "bob", "").await.unwrap());
+    let mut stream = streams.pop().unwrap();
+    let reader = tokio::spawn(async move {
+        while stream.recv().await.unwrap() != GroupEvent::Vacated("visited".into()) {}
+    });
+    advance_time(DETECTION).await;
+    assert!(!reader.is_finished());
+    nodes[2].accept_loss();
+    timeout(MOMENT, reader).await.unwrap().unwrap();
+}
+
 // Catches: a group with two reporters while a link is down, one of which does not correct the other's `Vacated`, and
 // an empty group that waits for the link.
 #[tokio::test(start_paused = true)]
