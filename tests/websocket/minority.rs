@@ -10,7 +10,7 @@ use crate::listener::Listener;
 use crate::peer::*;
 
 fn refusing() -> HistoryConfig {
-    HistoryConfig::new("rooms").require_majority(true)
+    HistoryConfig::new("rooms")
 }
 
 struct Server {
