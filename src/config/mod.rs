@@ -97,9 +97,9 @@ pub struct Config {
     /// How long a starting node waits for its seeds before it takes them for
     /// [silent](crate::guide::operations#silent-seeds). Range: 1 ms to 1 hour, and below `join_timeout`. Default: 5 s.
     ///
-    /// Joins wait during this time, and so do acknowledged broadcasts unless `min_nodes` is 1. The wait ends early if the
-    /// transport reports that discovery has finished. Choose a value above your slowest connection setup. Otherwise the
-    /// other nodes do not learn of early joins until the views have merged. With the built-in transports or an
+    /// Joins wait during this time, and so do acknowledged broadcasts unless `min_nodes` is 1. The wait ends early if
+    /// the transport reports that discovery has finished. Choose a value above your slowest connection setup. Otherwise
+    /// the other nodes do not learn of early joins until the views have merged. With the built-in transports or an
     /// `Endpoint`, a pause of the process counts as at most a tenth of this time.
     #[serde(with = "input::duration")]
     pub singleton_timeout: Duration,
@@ -176,8 +176,9 @@ pub struct Config {
     /// Until then `until_ready` waits and the node is not serving, but joins and broadcasts work. Once the
     /// node has been ready, a smaller cluster does not make it unready.
     ///
-    /// Unless this is 1, a node that has a seed other than itself also [waits for a peer](crate::guide::operations#silent-seeds).
-    /// With 1, it starts alone after `singleton_timeout`, as a minority.
+    /// Unless this is 1, a node that has a seed other than itself also
+    /// [waits for a peer](crate::guide::operations#silent-seeds). With 1, it starts alone after `singleton_timeout`, as
+    /// a minority.
     #[serde(deserialize_with = "input::number_or_unset")]
     pub min_nodes: Option<usize>,
     /// This node's failure domain, such as an availability zone or a host name. Range: 1 to 255 bytes, without
@@ -198,6 +199,28 @@ pub struct Config {
     /// A rolling restart can add or change labels.
     #[serde(deserialize_with = "input::optional_label")]
     pub zone: Option<String>,
+}
+
+output::serialize_options! {
+    Config {
+        vnodes,
+        shards,
+        vacancy_cooldown: output::duration,
+        flush_interval: output::duration,
+        heartbeat_interval: output::duration,
+        singleton_timeout: output::duration,
+        rpc_timeout: output::duration,
+        join_timeout: output::duration,
+        tombstone_ttl: output::duration,
+        sweep_interval: output::duration,
+        max_group_len,
+        max_payload_len,
+        max_unacknowledged,
+        dedupe_window,
+        min_nodes: output::number_or_zero,
+        zone,
+    },
+    unset: min_nodes
 }
 
 impl Default for Config {

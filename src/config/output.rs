@@ -3,55 +3,42 @@
 
 use std::time::Duration;
 
-use humantime_serde::Serde;
-use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 
-use super::Config;
-
-/// Text formats leave an unset `min_nodes` out. A binary format may not be able to skip a field, so it has 0 instead.
-impl Serialize for Config {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self {
-            vnodes,
-            shards,
-            vacancy_cooldown,
-            flush_interval,
-            heartbeat_interval,
-            singleton_timeout,
-            rpc_timeout,
-            join_timeout,
-            tombstone_ttl,
-            sweep_interval,
-            max_group_len,
-            max_payload_len,
-            max_unacknowledged,
-            dedupe_window,
-            min_nodes,
-            zone,
-        } = self;
-        let has_min_nodes = min_nodes.is_some() || !serializer.is_human_readable();
-        let mut fields = serializer.serialize_struct("Config", 15 + usize::from(has_min_nodes))?;
-        fields.serialize_field("vnodes", vnodes)?;
-        fields.serialize_field("shards", shards)?;
-        fields.serialize_field("vacancy_cooldown", &Serde::from(vacancy_cooldown))?;
-        fields.serialize_field("flush_interval", &Serde::from(flush_interval))?;
-        fields.serialize_field("heartbeat_interval", &Serde::from(heartbeat_interval))?;
-        fields.serialize_field("singleton_timeout", &Serde::from(singleton_timeout))?;
-        fields.serialize_field("rpc_timeout", &Serde::from(rpc_timeout))?;
-        fields.serialize_field("join_timeout", &Serde::from(join_timeout))?;
-        fields.serialize_field("tombstone_ttl", &Serde::from(tombstone_ttl))?;
-        fields.serialize_field("sweep_interval", &Serde::from(sweep_interval))?;
-        fields.serialize_field("max_group_len", max_group_len)?;
-        fields.serialize_field("max_payload_len", max_payload_len)?;
-        fields.serialize_field("max_unacknowledged", max_unacknowledged)?;
-        fields.serialize_field("dedupe_window", dedupe_window)?;
-        if has_min_nodes {
-            fields.serialize_field("min_nodes", &min_nodes.unwrap_or(0))?;
+/// Implements `Serialize` for options of which one can be unset. Text formats then leave that one out, so that a saved
+/// file follows the default. A derived implementation would skip it in binary formats too, which cannot read that back.
+///
+/// The fields are listed in their order, each with an optional function that gives the value to write.
+macro_rules! serialize_options {
+    ($type:ident { $($field:ident $(: $adapt:path)?),* $(,)? }, unset: $unset:ident $(, skip: $($skipped:ident),*)?) => {
+        impl serde::Serialize for $type {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                use serde::ser::SerializeStruct;
+                // Destructuring without `..` makes a newly added field a compile error here.
+                let Self { $($field,)* $($($skipped: _,)*)? } = self;
+                let is_left_out = self.$unset.is_none() && serializer.is_human_readable();
+                let count = [$(stringify!($field)),*].len() - usize::from(is_left_out);
+                let mut fields = serializer.serialize_struct(stringify!($type), count)?;
+                $(
+                    if !is_left_out || stringify!($field) != stringify!($unset) {
+                        fields.serialize_field(stringify!($field), &$($adapt)?($field))?;
+                    }
+                )*
+                fields.end()
+            }
         }
-        fields.serialize_field("zone", zone)?;
-        fields.end()
-    }
+    };
+}
+pub(crate) use serialize_options;
+
+/// Wraps a duration, or an optional one, so that it is written with its unit.
+pub(crate) fn duration<T>(value: &T) -> humantime_serde::Serde<&T> {
+    value.into()
+}
+
+/// Returns a count that may be unset. Binary formats have 0 for that.
+pub(super) fn number_or_zero(count: &Option<usize>) -> usize {
+    count.unwrap_or(0)
 }
 
 /// Serializes a count or size without an upper limit. A value that a float cannot hold exactly, such as `usize::MAX`

@@ -42,6 +42,9 @@ impl Driver {
         session.spawn(self, "flood requests", undecodable::request_floods);
         session.spawn(self, "departures", majority::share_departures);
         session.schedule_departures();
+        if self.readiness.handle_session() {
+            self.publish_change();
+        }
     }
 
     /// Handles a link that is up but has stopped making progress.
@@ -115,6 +118,12 @@ impl Driver {
         }
         if !self.readiness.set_problem(problem.as_ref()) {
             return;
+        }
+        let is_alone = self.node.with_published(|published| published.view.len() <= 1);
+        if is_alone && matches!(problem, Some(Problem::Refused { .. })) {
+            // Its seeds run, so the node has a cluster that it has not met.
+            self.majority.set_started_alone();
+            self.readiness.handle_started_alone();
         }
         let node = &self.node.me().node;
         match problem {

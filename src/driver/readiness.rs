@@ -249,6 +249,8 @@ struct State {
     may_start_alone: bool,
     /// True in [`PeerWait::Alone`].
     awaits_peer: bool,
+    /// True once all layers have been told of a peer. The view has it earlier, while their results would still lack it.
+    has_had_session: bool,
     /// True while a connected peer has not told its capabilities, and so is not in the view yet.
     is_asking: bool,
     outdated: Outdated,
@@ -297,6 +299,13 @@ impl ReadinessGate {
         })
     }
 
+    /// Notes that all layers have been told of a peer. Returns `true` if the next view may end the wait for one.
+    pub(super) fn handle_session(&self) -> bool {
+        let mut state = self.state.lock();
+        state.has_had_session = true;
+        state.awaits_peer
+    }
+
     /// Ends the wait for a peer, because the operator has declared that none will come.
     pub(super) fn accept_loss(&self) {
         self.update(|state| state.awaits_peer = false);
@@ -328,7 +337,7 @@ impl ReadinessGate {
         self.update(|state| {
             state.nodes = nodes;
             state.may_start_alone &= nodes <= 1;
-            state.awaits_peer &= nodes <= 1;
+            state.awaits_peer &= nodes <= 1 || !state.has_had_session;
         });
     }
 
@@ -451,7 +460,7 @@ impl ReadinessGate {
         let min_nodes = self.min_nodes.unwrap_or(1);
         if !state.started && nodes < min_nodes {
             reasons.push(Reason::TooFewNodes { nodes, min_nodes });
-        } else if state.awaits_peer {
+        } else if state.awaits_peer && reasons.is_empty() {
             reasons.push(Reason::NoPeer);
         }
         if !state.started && status != Status::Ready && reasons.is_empty() {

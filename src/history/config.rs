@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::MAX_PAYLOAD_LEN;
 use super::rules::{Mutation, Rules};
 use crate::cache::kind::CacheKind;
 use crate::cache::operation::log::{MergeRules, Retention, WRITER_TTL};
 use crate::cache::{CacheConfig, LossPolicy, WriteMode};
-use crate::config::{ConfigError, input, within};
+use crate::config::{ConfigError, input, output, within};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 /// How long a history waits for absent nodes. A node that only subscribes and is cut off for less time resumes without
@@ -29,7 +29,7 @@ const YEAR: Duration = Duration::from_secs(365 * 86_400);
 /// let config = HistoryConfig::new("rooms").max_messages(500).max_age(Duration::from_secs(86_400));
 /// assert!(config.validate().is_ok());
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct HistoryConfig {
@@ -66,12 +66,29 @@ pub struct HistoryConfig {
     /// What a node outside the [majority](crate::guide::failures#the-majority) does. Unset or `true`, it refuses to
     /// publish and to read, so that no position changes when a network split heals. With `false` it keeps serving. The
     /// values are those of [a cache](CacheConfig#structfield.require_majority). Default: unset.
-    #[serde(deserialize_with = "input::optional_switch", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "input::optional_switch")]
     pub require_majority: Option<bool>,
     #[serde(skip)]
     pub(crate) rules: Rules,
     #[serde(skip)]
     pub(crate) merge_rules: MergeRules,
+}
+
+output::serialize_options! {
+    HistoryConfig {
+        name,
+        max_messages,
+        max_bytes,
+        max_age: output::duration,
+        max_memory,
+        replicas,
+        expected_nodes,
+        idempotency_window: output::duration,
+        timeout: output::duration,
+        require_majority,
+    },
+    unset: require_majority,
+    skip: rules, merge_rules
 }
 
 impl Default for HistoryConfig {

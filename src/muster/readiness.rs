@@ -63,7 +63,8 @@ impl Muster {
     ///
     /// `Ready` means that all nodes in this node's view agree on it. A node that every peer refuses does not
     /// become ready. One that has no seed but itself is ready alone. One whose seeds are silent
-    /// [waits for a peer](crate::guide::operations#silent-seeds), unless [`min_nodes`](crate::MusterBuilder::min_nodes) is 1.
+    /// [waits for a peer](crate::guide::operations#silent-seeds), unless
+    /// [`min_nodes`](crate::MusterBuilder::min_nodes) is 1.
     ///
     /// # Errors
     /// Returns [`NotReady`], with the reasons, if `timeout` elapses, the scope stops or another process takes

@@ -73,7 +73,7 @@ impl State {
         self.senders.insert(id, Arc::new(Sender { id, session, task: LazyTask::default() }));
     }
 
-    /// Tells the node its side of a split. That is read under the lock, so that a slower thread cannot apply an older one.
+    /// Tells the node its side of a split. It is read under the lock, so that no thread can apply an older one.
     fn update_side(&mut self, driver: &Driver) {
         // The scope counts a returning peer before presence has its link. Until then, a count would miss its entries.
         let lacks_link = |session: &Arc<Session>| {

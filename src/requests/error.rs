@@ -100,7 +100,8 @@ pub enum RequestError {
         /// The node that was asked.
         node: NodeId,
     },
-    /// This node [waits for a peer](crate::guide::operations#silent-seeds), so it cannot know which nodes have the group.
+    /// This node [waits for a peer](crate::guide::operations#silent-seeds), so it cannot know which nodes have the
+    /// group.
     #[error("nothing was sent: no seed has answered, so this node waits for a peer; try again later")]
     NoPeer,
 }

@@ -364,8 +364,8 @@ pub trait Receiver: Send + Sync + 'static {
     /// [`Inbound::singleton_timeout`].
     fn discovery_started(&self) {}
     /// Reports, before [`Receiver::discovery_settled`], that other nodes or seeds are known and none has answered. The
-    /// node then [waits for a peer](crate::guide::operations#silent-seeds). If its `min_nodes` is 1, it serves instead, outside
-    /// the [majority](crate::guide::failures#the-majority) until it meets another.
+    /// node then [waits for a peer](crate::guide::operations#silent-seeds). If its `min_nodes` is 1, it serves
+    /// instead, outside the [majority](crate::guide::failures#the-majority) until it meets another.
     fn started_alone(&self) {}
     /// Reports, before [`Receiver::discovery_settled`], that nodes which knew an earlier process at this address may
     /// take `within` to dial it again. Until then, a node that has met no other acquires no

@@ -10,7 +10,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::error::CacheError;
 use super::kind::CacheKind;
@@ -18,7 +18,7 @@ use super::operation::log::MergeRules;
 use super::partition::PartitionId;
 use super::pattern::{PatternError, RecordPattern};
 use super::term::{Record, Term};
-use crate::config::{ConfigError, at_most, input, within};
+use crate::config::{ConfigError, at_most, input, output, within};
 use crate::types::Peer;
 
 pub use modes::{LossPolicy, ReadMode, Table, WriteMode};
@@ -42,7 +42,7 @@ use terms::Difference;
 /// config.validate()?;
 /// # Ok::<(), muster_router::ConfigError>(())
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct CacheConfig {
@@ -222,12 +222,44 @@ pub struct CacheConfig {
     /// Unset means `false` with [`LossPolicy::AnySide`], and in a `Strong` cache, which has a majority of its own.
     ///
     /// Default: unset, which is not serialized.
-    #[serde(deserialize_with = "input::optional_switch", skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "input::optional_switch")]
     pub require_majority: Option<bool>,
     /// The rules by which a history's logs in this cache are merged after a network split. Only tests change them, to
     /// disable one rule and check that the fault is detected.
     #[serde(skip)]
     pub(crate) merge_rules: MergeRules,
+}
+
+output::serialize_options! {
+    CacheConfig {
+        name,
+        key_field,
+        partition_field,
+        arity,
+        table,
+        partitions,
+        replicas,
+        write_mode,
+        read_mode,
+        min_copies,
+        expected_nodes,
+        loss_policy,
+        loss_grace: output::duration,
+        tombstone_ttl: output::duration,
+        transfer_rate,
+        operation_timeout: output::duration,
+        max_record_len,
+        max_batch_records,
+        max_partition_bytes,
+        max_log_bytes,
+        chunk_bytes,
+        max_pending,
+        ttl: output::duration,
+        max_memory,
+        require_majority,
+    },
+    unset: require_majority,
+    skip: merge_rules
 }
 
 impl Default for CacheConfig {

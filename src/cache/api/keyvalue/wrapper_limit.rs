@@ -42,7 +42,8 @@ impl<'a, T> Limited<'a, T> {
 macro_rules! forward_requests {
     ($($method:ident($($argument:ident: $type:ty),*))*) => {
         $(fn $method<V: Visitor<'de>>(self, $($argument: $type,)* visitor: V) -> Result<V::Value, D::Error> {
-            self.inner.$method($($argument,)* Limited { inner: visitor, wrappers: self.wrappers, is_ambiguous: self.is_ambiguous })
+            let Self { inner, wrappers, is_ambiguous } = self;
+            inner.$method($($argument,)* Limited { inner: visitor, wrappers, is_ambiguous })
         })*
     };
 }
