@@ -35,6 +35,10 @@
 //!
 //! # Splits
 //!
+//! A minority stops its actors and refuses calls, and a one-way message waits there for the heal. It starts actors only
+//! once it has [recovered](crate::guide::failures#recovering-without-a-majority), or with
+//! [`require_majority(false)`](crate::guide::failures#letting-a-minority-serve).
+//!
 //! When a split heals, each key continues with the state of the [winning side](crate::owners#guarantees). If that side
 //! has no actor of the key, the other side's state continues. Both arrive as [`Partial`](Start::Partial), in turns.
 //! An actor that has lost gets [`MajorityLost`](StopReason::MajorityLost) and 1 s to end, while its partition waits.

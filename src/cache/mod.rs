@@ -167,15 +167,36 @@
 //!
 //! This section applies to `Async` and `Sync`.
 //!
-//! **The majority wins.** By default both sides accept writes. At the heal, the
-//! [majority's](crate::guide::failures#the-majority) replicas survive and adopt the other side's writes. If both sides
+//! **A minority refuses calls.** Unless [`require_majority`](crate::cache::CacheConfig#structfield.require_majority) is
+//! `false`, a node outside the [majority](crate::guide::failures#the-majority) fails writes with `NoQuorum`, and takes
+//! over no partition. It also refuses reads, except `Local` ones. A change of owners counts only once all reachable
+//! nodes, and a majority, have confirmed it, so no acknowledged `Sync` write or atomic operation is lost, even before a
+//! split is detected. One slow node therefore delays the partitions that move. A partition of which the majority lacks
+//! a quorum of owners waits for the heal, or for the [loss policy](crate::cache::LossPolicy). If a split begins while
+//! the nodes confirm a change of the voters, all sides may refuse calls until the heal.
+//!
+//! The majority follows drains, scale-out and replacements, and protects once all nodes require it. If the cache is not
+//! open on all nodes, the scope's majority is needed too while one of the others is absent, because that node may open
+//! it on the other side. Prefer this rule to `expected_nodes`, which needs a fixed size: with at most half of that many
+//! nodes, `Sync` writes fail even without a split, so `safe_to_restart` fails before a rollout gets there.
+//!
+//! **The read lease.** A node that is paused or cut off needs a moment to learn that it is outside the majority. So
+//! where a minority refuses calls, a primary serves a read only if a majority has answered a request that it sent at
+//! most 1.8 s before the read began. That time follows from the [link timeouts](crate::guide::timeouts#the-read-lease),
+//! and ends before the others can take over. Otherwise the read waits for such answers, within its timeout. An `Async`
+//! write whose result depends on the stored records, such as `put_if_absent`, waits too. A node stops renewing its
+//! lease once it has served no read for about a minute, and the next read then takes one more round trip.
+//!
+//! **The majority wins a merge.** Two sides both accept writes only with `require_majority(false)`, after a minority
+//! has been [made the majority](crate::guide::failures#recovering-without-a-majority) while the other side still runs,
+//! or as two clusters. At the heal, the majority's replicas survive and adopt the other side's writes. If both sides
 //! have written or deleted a key, the majority's write wins, whatever the order in time. A partition that only the
 //! minority could continue, because it had a quorum of the owners, keeps the minority's replica. If no side is the
 //! majority, any of them can win. The same holds for a split that ends before the majority has confirmed its new
 //! owners, which takes a round trip. It acknowledges no `Sync` write until then.
 //!
-//! **A partition without owners on the majority** is possible with four or more nodes. The [loss
-//! policy](crate::cache::LossPolicy) continues it empty and emits `DataLoss`. Reads, comparisons and patterns do not
+//! **A partition without owners on the majority** is possible with four or more nodes. If the [loss
+//! policy](crate::cache::LossPolicy) continues it empty, it emits `DataLoss`. Reads, comparisons and patterns do not
 //! find its records until the heal returns them, and a key that the majority has put or deleted meanwhile keeps that
 //! write. A counter that the majority has only incremented is added to the returning one, so no increment is lost. That
 //! holds for a field that `increment` creates from zero, among the first six besides the key. Any other record that the
@@ -204,40 +225,20 @@
 //! The minority's deletes last however long the split does, within [`max_memory`](#memory-and-eviction). A `Discarded`
 //! event says that a merge lacked purged tombstones of one side.
 //!
-//! **Refusing writes.** With `require_majority(true)`, a node outside the majority fails writes with `NoQuorum`, and
-//! takes over no partition. A change of owners counts only once all reachable nodes, and a majority, have confirmed it,
-//! so no acknowledged `Sync` write or atomic operation is lost, even before a split is detected. The exception is a
-//! minority that is [made the majority](crate::guide::failures#recovering-without-a-majority) while the other side
-//! still runs, or a second cluster (see below). A partition of which the majority lacks a quorum of owners waits for
-//! the heal. A node that knows that it is outside the majority also refuses reads, except `Local` ones. If a split
-//! begins while the nodes confirm a change of the voters, all sides may refuse calls until the heal.
-//!
-//! **The read lease.** A node that is paused or cut off needs a moment to learn that it is outside the majority. So
-//! where a minority refuses calls, a primary serves a read only if a majority has answered a request that it sent at
-//! most 1.8 s before the read began. That time follows from the [link timeouts](crate::guide::timeouts#the-read-lease),
-//! and ends before the others can take over. Otherwise the read waits for such answers, within its timeout. An `Async`
-//! write whose result depends on the stored records, such as `put_if_absent`, waits too. A node stops renewing its
-//! lease once it has served no read for about a minute, and the next read then takes one more round trip.
-//!
-//! The option follows drains, scale-out and replacements, and protects once a rolling restart has set it on all nodes.
-//! If the cache is not open on all nodes, the scope's majority is needed too while one of the others is absent, because
-//! that node may open it on the other side. Prefer the option to `expected_nodes`, which needs a fixed size: with at
-//! most half of that many nodes, `Sync` writes fail even without a split, so `safe_to_restart` fails before a rollout
-//! gets there.
-//!
 //! These situations also behave as splits:
 //!
-//! * **A node starts alone** because no peer answered in time (TCP: `singleton_timeout`; NATS: `discovery_window`). It
-//!   creates empty partitions, and is the minority when it meets the cluster. With `require_majority` it waits instead,
-//!   if it knows of a seed or a node that has not answered.
-//! * **Nodes start together and reach only each other.** They cannot tell that from a cold start, so they accept writes
-//!   even with `require_majority`, unless the scope's `min_nodes` or `expected_nodes` stops them. They are the minority
+//! * **A node starts alone** because no peer answered in time (TCP: `singleton_timeout`; NATS: `discovery_window`). If
+//!   it knows of a seed or a node that has not answered, it [waits](crate::guide::operations#silent-seeds), unless it
+//!   has both `min_nodes(1)` and `require_majority(false)`. Otherwise it creates empty partitions, and is the minority
+//!   when it meets the cluster.
+//! * **Nodes start together and reach only each other.** They cannot tell that from a cold start, so they accept
+//!   writes, unless the scope's `min_nodes` or `expected_nodes` stops them. They are the minority
 //!   when they meet the [older cluster](crate::guide::failures#two-clusters-that-formed-apart).
 //! * **A link breaks during a join.** If a member does not have the new node in its view yet, the two wait for each
 //!   other for only 500 ms. After that, both may serve until they meet.
 //! * **A process pauses** for longer than the link timeouts (`SIGSTOP`, a suspended machine). Its peers take over.
-//!   The writes that it accepts until it notices are merged later. Its reads may be stale only with
-//!   `require_majority(false)`, or if they are `Local`.
+//!   The `Async` writes that it accepts until it notices are merged later. Its reads may be stale only if they are
+//!   `Local`. With `require_majority(false)`, it can also acknowledge `Sync` writes, and any read may be stale.
 //! * **Two nodes reach all others but not each other** (a partial split). Neither can use the partitions that the other
 //!   serves. Each sees a majority, so the other nodes decide which of them continues a partition that they share. No
 //!   acknowledged `Sync` write is lost, and neither gives the other up until you call

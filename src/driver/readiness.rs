@@ -89,8 +89,8 @@ pub enum Reason {
         /// The name of the cache.
         cache: String,
     },
-    /// The Raft group of a `Strong` cache would lose its majority if one more voter stopped, or a cache with
-    /// `require_majority` would if this node did.
+    /// The Raft group of a `Strong` cache would lose its majority if one more voter stopped, or a cache that
+    /// requires a majority would if this node did.
     #[error("cache {cache:?} would lose the majority of its voters if one more stopped")]
     CacheNoSpareVoter {
         /// The name of the cache.
@@ -147,7 +147,7 @@ pub enum Reason {
         /// The number of such partitions.
         partitions: u32,
     },
-    /// A cache with `require_majority` has the majority, but some partitions have no owner on this side.
+    /// A cache that requires a majority has it, but some partitions have no owner on this side.
     #[error(
         "cache {cache:?} has {partitions} partitions that wait for their owners; if those will not return, call \
          Muster::accept_loss"
@@ -158,7 +158,7 @@ pub enum Reason {
         /// The number of such partitions.
         partitions: u32,
     },
-    /// A service with `require_majority` is outside its majority here, and owns nothing.
+    /// A service that requires a majority is outside it here, and owns nothing.
     #[error(
         "service {service:?} lacks a majority of its serving nodes; if the others will not return, call \
          Muster::accept_loss"

@@ -68,7 +68,9 @@ pub mod cache {
     //! [`LossPolicy`]: crate::cache::LossPolicy
     //! [`Session`]: crate::cache::Session
     //! [cache-module]: crate::cache
+    //! [failure-limits]: crate::guide::failures#limits
     //! [majority]: crate::guide::failures#the-majority
+    //! [minority-serves]: crate::guide::failures#letting-a-minority-serve
     //! [read-lease]: crate::guide::timeouts#the-read-lease
     //! [recovery]: crate::guide::failures#recovering-without-a-majority
     //! [shared-options]: crate::guide::upgrade#options-that-must-be-equal-on-all-nodes
@@ -122,7 +124,10 @@ pub mod failures {
     //! [history-splits]: crate::history#network-splits
     //! [owners]: crate::guide::owners
     //! [probes]: crate::guide::operations#probes
+    //! [read-lease]: crate::guide::timeouts#the-read-lease
+    //! [removal]: crate::guide::rooms#removing-a-user
     //! [resets]: crate::guide::history#resets
+    //! [silent-seeds]: crate::guide::operations#silent-seeds
     //! [stalled]: crate::guide::cache#losing-too-many-replicas
     //! [stopping]: crate::guide::operations#stopping-and-rollouts
     //! [strong]: crate::guide::strong
@@ -152,7 +157,7 @@ pub mod heals {
     //! [`owners/table/slot.rs`]: ../../../src/muster_router/owners/table/slot.rs.html
     //! [cache-splits]: crate::cache#network-splits-and-pauses
     //! [concepts]: crate::guide::concepts
-    //! [failures]: crate::guide::failures#the-network-splits
+    //! [failures]: crate::guide::failures#merging-two-sides
     //! [internals]: crate::guide::internals
     //! [split]: crate::guide::internals#a-split-step-by-step
     //! [vote]: crate::guide::internals#a-vote-step-by-step
@@ -163,7 +168,7 @@ pub mod heals {
 #[cfg(feature = "history")]
 pub mod history {
     //! [`HistoryConfig`]: crate::history::HistoryConfig
-    //! [heal]: crate::guide::failures#a-split-and-its-heal
+    //! [heal]: crate::guide::failures#merging-two-sides
     //! [history-module]: crate::history
     //! [rooms]: crate::guide::rooms#4-enter-a-room
     //!
@@ -285,8 +290,10 @@ pub mod owners {
     //! [cache]: crate::guide::cache
     //! [failures]: crate::guide::failures
     //! [majority]: crate::guide::failures#the-majority
+    //! [minority-serves]: crate::guide::failures#letting-a-minority-serve
     //! [owners-module]: crate::owners
     //! [probes]: crate::guide::operations#probes
+    //! [recovery]: crate::guide::failures#recovering-without-a-majority
     //! [ring]: crate::guide::ring
     //! [timeouts]: crate::guide::timeouts
     //!
@@ -390,6 +397,7 @@ pub mod simulation {
 pub mod strong {
     //! [`WriteMode`]: crate::cache::WriteMode
     //! [consensus]: crate::guide::dependencies#the-consensus-feature
+    //! [failure-limits]: crate::guide::failures#limits
     //!
     #![doc = include_str!("strong.md")]
 }
@@ -424,6 +432,8 @@ pub mod troubleshooting {
     //! [broken-link]: crate::guide::failures#one-link-breaks
     //! [crash]: crate::guide::failures#one-node-crashes
     //! [failing-actors]: crate::guide::actors#failing-code
+    //! [merge]: crate::guide::failures#merging-two-sides
+    //! [minority-serves]: crate::guide::failures#letting-a-minority-serve
     //! [older-clusters]: crate::guide::upgrade#older-clusters
     //! [probes]: crate::guide::operations#probes
     //! [recovery]: crate::guide::failures#recovering-without-a-majority
@@ -443,6 +453,12 @@ pub mod troubleshooting {
 }
 
 pub mod upgrade {
+    //! [minority-serves]: crate::guide::failures#letting-a-minority-serve
+    //! [read-lease]: crate::guide::timeouts#the-read-lease
+    //! [removal]: crate::guide::rooms#removing-a-user
+    //! [silent-seeds]: crate::guide::operations#silent-seeds
+    //! [split]: crate::guide::failures#the-network-splits
+    //!
     #![doc = include_str!("upgrade.md")]
 }
 

@@ -53,7 +53,8 @@ pub struct HistoryConfig {
     #[serde(deserialize_with = "input::number")]
     pub replicas: usize,
     /// The size of the cluster. If it is set, a side of a network split with at most half of the nodes refuses to
-    /// publish. Prefer `require_majority`, which follows the cluster's size. Range: `replicas` to 1024. Default: none.
+    /// publish. The default of `require_majority` does that too, and follows the cluster's size. Range: `replicas` to
+    /// 1024. Default: none.
     #[serde(deserialize_with = "input::optional_number")]
     pub expected_nodes: Option<usize>,
     /// How long an idempotency key is remembered. Range: 1 ms to 1 year. Default: 2 minutes.

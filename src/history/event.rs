@@ -137,7 +137,7 @@ pub struct Published {
     pub position: Position,
     /// True if the group already had a message with the key, so that the payload was dropped.
     ///
-    /// During a network split, a key can be new on both sides. A call that is in flight at the heal can find its own
-    /// message, and then reports a repeat.
+    /// If both sides of a network split publish, a key can be new on both. A call that is in flight at the heal can
+    /// find its own message, and then reports a repeat.
     pub is_repeat: bool,
 }

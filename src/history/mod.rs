@@ -33,19 +33,19 @@
 //! |---|---|
 //! | a node joins, drains or restarts in order | every message |
 //! | one node crashes, also repeatedly or between append and broadcast | every message |
-//! | a node is cut off for up to 30 s and publishes nothing, or a subscriber reads slowly | every message that is still retained |
+//! | a node is cut off, or a subscriber reads slowly | every message that is still retained |
 //! | the next messages were trimmed, have expired or were evicted | `Trimmed`, and then the messages after them |
 //! | the group is cleared, all its replicas are lost, or it is evicted as a whole | `Lost`, and then the new messages |
 //! | a group has had no message for `max_age` plus 7 days | `Lost` |
-//! | both sides of a network split publish to a group | every message of both; on the losing side, first `Lost` |
+//! | [two sides](#network-splits) have both published to a group | every message of both; on the losing side, first `Lost` |
 //!
 //! **Losing one node or link.** A publish needs more than half of its group's replicas, which by default is both. It
 //! therefore waits until the cluster has dropped a failed one: over TCP 2.2 s after a crash (`reconnect_grace`), and
 //! 3 s after silence (`ping_timeout`). Plain broadcasts do not wait for that.
 //!
-//! **Losing several nodes.** A group whose replicas are all absent is unavailable until their nodes restart, or for at
-//! most 30 s, and then continues empty. While most nodes are absent, the others also wait that long before they read a
-//! group to which they have not published since. Calls fail with a retryable error meanwhile, and subscribers wait.
+//! **Losing several nodes.** A group whose replicas are all absent is unavailable until their nodes return, restart or
+//! are [replaced](crate::guide::failures#recovering-without-a-majority), also with `expected_nodes`. Unless they have
+//! returned, it then continues empty. Calls fail with a retryable error meanwhile, and subscribers wait.
 //!
 //! # Removals
 //!
@@ -60,10 +60,15 @@
 //!
 //! # Network splits
 //!
-//! Each side that has a replica of a group keeps publishing, in an epoch of its own. A side without one starts an empty
-//! log after 30 s. **After the heal, the losing side's messages are appended behind the winner's: once each, and in
-//! their order.** The group needs no publisher or reader for that, and once the cache has merged the group's partition,
-//! calls to the group wait until it is done.
+//! A side without the [majority](crate::guide::failures#the-majority) refuses to publish, edit and subscribe, and its
+//! subscribers wait. So no position changes at the heal.
+//!
+//! Two sides both publish only with [`require_majority(false)`](crate::guide::failures#letting-a-minority-serve), after
+//! a minority has been [made the majority](crate::guide::failures#recovering-without-a-majority) while the other side
+//! still runs, or as two clusters. Each then has an epoch of its own, and a side without a replica of a group starts an
+//! empty log. **After the heal, the losing side's messages are appended behind the winner's: once each, and in their
+//! order.** The group needs no publisher or reader for that, and once the cache has merged the group's partition, calls
+//! to the group wait until it is done.
 //!
 //! ```text
 //! majority   1 2 3 a b                 after the heal   1 2 3 a b x y z
@@ -106,11 +111,6 @@
 //!
 //! The counters are in [`History::stats`](crate::history::History::stats), next to `messages_reappended`. The primary
 //! counts, so add them up over all nodes. A step that a new primary repeats counts twice.
-//!
-//! Set `require_majority` if positions must not change: a side without the
-//! [majority](crate::guide::failures#the-majority) then refuses to publish, edit and subscribe, and its subscribers
-//! wait. A group without a replica on the majority's side is unavailable until its nodes return or restart, or until
-//! you call [`accept_loss`](crate::Muster::accept_loss).
 //!
 //! If only the link between two nodes is down, calls on either of them fail for the groups that the other one serves,
 //! and their subscribers of those groups catch up when it returns.

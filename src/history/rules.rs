@@ -24,7 +24,7 @@ pub enum Mutation {
     KeepBuffers,
     /// A page before a position includes the message at that position.
     OverlappingPages,
-    /// With `require_majority`, a group starts empty although its owners may be running.
+    /// In a history that needs a majority, a group starts empty although its owners may be running.
     EmptyStart,
 }
 

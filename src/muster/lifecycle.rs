@@ -225,10 +225,12 @@ impl Muster {
     /// The call also lets this node serve if it has met only [older nodes](crate::guide::upgrade#older-clusters), and
     /// ends its [wait for a first peer](crate::guide::operations#silent-seeds).
     ///
-    /// Without this call, a cache with `require_majority` that is outside its majority fails its calls with `NoQuorum`.
-    /// It also fails [`safe_to_restart`](crate::Health::safe_to_restart), unless none of the survivors had it open, and
-    /// so does a service with that option. If the majority survives but all replicas of a partition have crashed, such
-    /// a cache fails that partition's calls with `NotActive`, and `safe_to_restart` with `CacheLacksOwners`.
+    /// Without this call, the survivors wait until the absent nodes return, restart or are
+    /// [replaced](crate::guide::failures#recovering-without-a-majority). Unless its `require_majority` is `false`, a
+    /// cache that is outside its majority meanwhile fails its calls with `NoQuorum`. It also fails
+    /// [`safe_to_restart`](crate::Health::safe_to_restart), unless none of the survivors had it open, and so does a
+    /// service. If the majority survives but all replicas of a partition have crashed, such a cache fails that
+    /// partition's calls with `NotActive`, and `safe_to_restart` with `CacheLacksOwners`.
     pub fn accept_loss(&self) {
         self.driver().accept_loss();
     }

@@ -108,9 +108,9 @@ impl Cache {
 
     /// Adds `delta` to the counter `[key, count]`, and returns the new count. A missing counter starts at 0.
     ///
-    /// Without a network split, a `Sync` or `Strong` counter ends between the sum of its acknowledged increments and
-    /// that sum plus the increments with an unknown outcome. For a busy counter, prefer this method to
-    /// [`Cache::update`].
+    /// Unless [two sides are merged](crate::guide::failures#merging-two-sides), a `Sync` or `Strong` counter ends
+    /// between the sum of its acknowledged increments and that sum plus the increments with an unknown outcome. For a
+    /// busy counter, prefer this method to [`Cache::update`].
     ///
     /// # Errors
     /// Returns the same errors as [`Cache::increment_field`]. Use that method unless `key_field` and

@@ -198,7 +198,7 @@ impl Cache {
     /// Such a row also serves the callers on its node that were waiting when its load began. No timeout applies to a
     /// loader, nor to its waiters until a load fails. A caller that has not waited for a failed load never pauses.
     ///
-    /// During a split, each side caches its rows and does not see the other's deletes. In the
+    /// If both sides of a split serve, each caches its rows and does not see the other's deletes. In the
     /// [merge](crate::cache#network-splits-and-pauses), a loaded row counts as a delete of its key, also in a conflict.
     /// It stays a loaded row through `touch`, but not through a put or an atomic operation. A node that has started
     /// alone shares no history with the cluster, so merging one of its partitions deletes all of the loaded rows there.

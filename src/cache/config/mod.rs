@@ -123,10 +123,11 @@ pub struct CacheConfig {
     ///
     /// Default: [`LossPolicy::Auto`].
     pub loss_policy: LossPolicy,
-    /// How long an owner must have been out of the view before the loss policy continues without it.
+    /// How long a node that is out of the view keeps its vote in the cache's majority. With `require_majority(false)`,
+    /// or a [`LossPolicy`] of `Majority` or `AnySide`, a partition also continues without such an owner after this time.
     ///
     /// Choose a value longer than the network interruptions that should be waited out. The partitions that
-    /// depend on the owner are unavailable for this long.
+    /// depend on the owner are unavailable for at least this long.
     ///
     /// Range: 100 ms to 7 days. Default: 10 s.
     #[serde(with = "input::duration")]
@@ -214,10 +215,13 @@ pub struct CacheConfig {
     ///
     /// * Unset, it refuses writes, and all reads but `Local` ones, with [`CacheError::NoQuorum`]. A network split then
     ///   loses no acknowledged `Sync` write or atomic operation. The node continues when the absent nodes return, restart
-    ///   or are [replaced](crate::guide::failures#recovering-without-a-majority).
+    ///   or are [replaced](crate::guide::failures#recovering-without-a-majority). A
+    ///   [read lease](crate::guide::timeouts#the-read-lease) keeps a paused or cut-off node from serving stale reads
+    ///   before it has noticed the fault.
     /// * `true` is the same, but never accepts replacements. The node then waits for
     ///   [`Muster::accept_loss`](crate::Muster::accept_loss).
-    /// * `false` lets it keep serving. Use that only for data that may be lost.
+    /// * `false` lets it [keep serving](crate::guide::failures#letting-a-minority-serve), without a read lease. Use that
+    ///   only for data that may be lost.
     ///
     /// Unset means `false` with [`LossPolicy::AnySide`], and in a `Strong` cache, which has a majority of its own.
     ///

@@ -151,7 +151,7 @@ pub enum ReadMode {
 /// If too few owners remain for a takeover, the partition *stalls* instead of serving a possibly stale replica. Its
 /// operations wait, and fail with `NotActive` at their deadline. A `Stalled` event and the readiness report name it. A
 /// primary that loses that many owners at once keeps serving reads, but adds no owners and confirms no `Sync` write.
-/// The policy decides when the partition continues:
+/// The policy decides when the partition continues. The default is [`Auto`](Self::Auto), and these are the others:
 ///
 /// | the missing owners | `Wait` | `Majority` | `AnySide` |
 /// |---|---|---|---|
@@ -178,8 +178,13 @@ pub enum ReadMode {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum LossPolicy {
-    /// `Wait` if the cache is `Strong`, `min_copies` is above 1 or `expected_nodes` is set, and otherwise
-    /// `Majority`. With `require_majority`, it never continues without an owner that is merely away.
+    /// `Wait` if the cache is `Strong`, `min_copies` is above 1 or `expected_nodes` is set. Otherwise it continues once
+    /// each missing owner has restarted, has closed the cache, or has been
+    /// [replaced](crate::guide::failures#recovering-without-a-majority).
+    ///
+    /// An owner counts as replaced once new nodes have kept the cache at its size from before the fault for 60 s. The
+    /// nodes that saw the owner go count that time. With `require_majority(true)`, no owner counts as replaced. With
+    /// `require_majority(false)`, a cache that does not `Wait` follows `Majority`.
     ///
     /// Unless the cache is `Strong`, the wait ends when a remaining owner drains and the missing ones have all
     /// restarted or closed the cache, because that owner's replica would be lost too.
@@ -191,7 +196,8 @@ pub enum LossPolicy {
     /// [`loss_grace`](super::CacheConfig#structfield.loss_grace). An owner that is merely away may be across a network
     /// split, so that case also requires the [majority](crate::guide::failures#the-majority).
     Majority,
-    /// Like `Majority`, but without the need for a majority. All sides of a long split continue.
+    /// Like `Majority`, but without the need for a majority. All sides of a long split continue. An unset
+    /// `require_majority` means `false` with this policy.
     AnySide,
 }
 

@@ -143,7 +143,7 @@ impl Replica {
         }
     }
 
-    /// Returns `true` if this node is a plain primary whose config is not effective yet. With `require_majority`, the
+    /// Returns `true` if this node is a plain primary whose config is not effective yet. If it needs a majority, the
     /// shard delays its first membership report to a peer until then, because that report must follow all configs.
     pub(super) fn awaits_effect(&self) -> bool {
         match self {

@@ -3,7 +3,7 @@
 //!
 //! * New voters replace the former ones only once every participant has sent a [`Briefing`] for them, so no participant
 //!   still counts the former ones alone.
-//! * With `require_majority`, a briefing follows the configs that its sender knows, on the same lane. So the new
+//! * If the cache needs a majority, a briefing follows the configs that its sender knows, on the same lane. So the new
 //!   majority knows the decisions of the former one, even if that was a single node. The configs also precede a ballot
 //!   or a nomination: half of the remaining voters need not overlap with a majority of the former ones.
 //! * A split during that exchange can leave the nodes of one side with different voters. If one of them counts itself

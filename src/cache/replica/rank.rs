@@ -144,7 +144,7 @@ impl EpochRank {
         Self(self.0.saturating_add(EMPTY_LEAD))
     }
 
-    /// Returns the rank of a takeover with `require_majority`, which the former primary's own epochs never reach.
+    /// Returns the rank of a takeover that needs a majority, which the former primary's own epochs never reach.
     pub(crate) fn after_majority_takeover(self) -> Self {
         Self(self.0.saturating_add(STRIDE))
     }

@@ -77,7 +77,7 @@ mutations! {
         HigherVersionWins in SPLITS,
         /// A merge adopts records whose tombstones the primary has purged.
         PurgedDeletesForgotten in SPLITS,
-        /// With `require_majority`, a config becomes effective without witnesses.
+        /// In a cache that needs a majority, a config becomes effective without witnesses.
         UnwitnessedConfig in SPLITS,
         /// A primary that has replaced an owner behind a broken link commits without witnesses.
         BothEndsContinue in SPLITS,
