@@ -114,7 +114,9 @@ fn a_switch_is_read_in_its_usual_forms() {
     }
     let config = CacheConfig::default().require_majority(true);
     assert_eq!(toml::from_str::<CacheConfig>("require_majority = \"true\"").unwrap(), config);
-    assert_eq!(postcard::from_bytes(&postcard::to_stdvec(&config).unwrap()), Ok(config));
+    for config in [config, CacheConfig::default()] {
+        assert_eq!(postcard::from_bytes(&postcard::to_stdvec(&config).unwrap()), Ok(config));
+    }
 }
 
 // Catches: guessing at an ambiguous value, and rounding or truncating one.

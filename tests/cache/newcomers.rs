@@ -354,6 +354,18 @@ async fn a_node_whose_seeds_are_silent_accepts_no_publish_and_starts_no_actor() 
     assert!(!room.call(()).await.unwrap_err().may_have_run());
 
     network.heal_all();
+    b.until_ready(WATCHDOG).await.unwrap();
     room.call(()).await.unwrap();
     history.publish("room", "first").await.unwrap();
+}
+
+// Catches: a node with a wrong option that takes itself for the whole cluster, because its seeds have answered.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_every_seed_refuses_grants_no_lock() {
+    let network = Network::new();
+    let _a = start(&network, "a").await;
+    let b = Muster::builder("rooms").vnodes(7).transport(network.node("b")).start().await.unwrap();
+    let cache = open(&b, &config()).await;
+    sleep(WATCHDOG).await;
+    assert!(cache.put_if_absent(user(0, "lock")).await.unwrap_err().is_retryable());
 }

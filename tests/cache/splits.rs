@@ -417,7 +417,7 @@ async fn assert_replica_sizes_agree(all: &[Cache]) {
 async fn with_two_replicas_both_sides_continue_and_one_of_two_writes_wins() {
     let network = Network::new();
     let nodes = Vec::from(cluster(&network, ["a", "b"]).await);
-    let all = open_all(&nodes, &CacheConfig::new("two").partitions(8)).await;
+    let all = open_all(&nodes, &lenient().partitions(8)).await;
     fill(&all[0], 30, "before").await;
     let losers = losers(&all);
     split(&network, &nodes, &["a"], &["b"]).await;

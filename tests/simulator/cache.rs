@@ -40,7 +40,7 @@ fn with_log(failure: &Failure) -> String {
 
 #[test]
 fn no_schedule_violates_a_guarantee() {
-    let reports = runner::sweep("cache::no_schedule", sized(15_000, 1_000_000), 1, |seed| {
+    let reports = runner::sweep("cache::no_schedule", sized(60_000, 1_000_000), 1, |seed| {
         options(draw_majority(draw_zones(seed)))
     });
     let mut tally = Tally::default();

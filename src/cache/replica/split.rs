@@ -188,7 +188,12 @@ impl Leading {
         let live = &ctx.members.live;
         if ctx.config.needs_majority() && !self.config.keeps_owners() {
             // A member that has just returned may be the only one that knows what an earlier majority has decided.
-            let has_all = live.iter().all(|peer| self.is_adopted_by(peer, ctx)) && self.is_witnessed(ctx);
+            // An owner that drains has followed this primary so far, and must not delay its own replacement.
+            let is_leaving = |peer: &Peer| {
+                ctx.members.draining.contains(peer) && self.config.before.iter().any(|set| set.contains(peer))
+            };
+            let has_all = live.iter().all(|peer| self.is_adopted_by(peer, ctx) || is_leaving(peer))
+                && self.is_witnessed(ctx);
             return !has_all && !ctx.rules.breaks(Mutation::UnwitnessedConfig);
         }
         self.contest.open

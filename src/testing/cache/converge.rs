@@ -22,10 +22,11 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
     cluster.apply(Step::HealAll)?;
     let setup = cluster.setup();
     let all = setup.config.expected_nodes.is_some()
+        || setup.config.needs_majority()
         || (setup.config.continues_after_loss() && seed.is_multiple_of(2));
     for place in 0..cluster.len() {
-        // Restart three quarters of the crashed nodes, or all of them if `expected_nodes` is set or the run
-        // is to show that the loss policy needs no operator.
+        // Restart three quarters of the crashed nodes, or all of them if the cache needs a majority of
+        // its nodes or the run is to show that the loss policy needs no operator.
         if !cluster.is_running(place) && (all || !random.one_in(4)) {
             cluster.apply(Step::Start(place as Place))?;
         }
@@ -98,8 +99,8 @@ fn check_between_messages(cluster: &mut Cluster) -> Result<(), Violation> {
 fn until_at_rest(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation> {
     let since = cluster.now();
     let setup = cluster.setup();
-    let is_any_side = setup.config.loss_policy == LossPolicy::AnySide && !setup.config.needs_majority();
-    let heals = setup.config.continues_after_loss() && (all || is_any_side);
+    let heals =
+        setup.config.continues_after_loss() && (all || setup.config.loss_policy == LossPolicy::AnySide);
     // A `Strong` cache refuses to accept a loss until its consensus group can decide.
     let rounds = match (setup.kind, setup.is_strong()) {
         (Kind::Wild, true) => 3,
@@ -123,6 +124,10 @@ fn until_at_rest(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation
             cluster.accept_losses()?;
         }
         cluster.apply(Step::Time(50))?;
+        // Such a cache begins no epoch before its node has joined.
+        if cluster.setup().config.needs_majority() {
+            cluster.review_disputes()?;
+        }
         // A node that was draining at the time of healing has now left, but the creation of a partition may
         // need it to reach `expected_nodes`.
         for place in 0..cluster.len() {

@@ -220,7 +220,7 @@ async fn cache_02_join_without_sync() {
         if !connected_first {
             network.cut("a", "b");
         }
-        let b = start(&network, "b").await;
+        let b = start_alone(&network, "b").await;
         let at_b = if connected_first {
             settle(&[a.clone(), b.clone()]).await;
             open(&b, &lenient()).await
@@ -255,7 +255,7 @@ async fn cache_04_no_active_repair() {
         assert_eq!((here.value, here.complete), (KEYS, true), "each of the two nodes has a full replica");
     }
     // A second crash therefore loses nothing either, once the first node has lost its vote.
-    tokio::time::sleep(config().loss_grace).await;
+    tokio::time::sleep(2 * config().loss_grace).await;
     network.crash("b");
     remove_node("b", &mut nodes, &mut all);
     settled(&nodes, &all).await;

@@ -231,9 +231,9 @@ async fn apply_faults(
             ghosts += count_ghosts(majority, "during the cut", violations).await;
             ghosts += count_ghosts(minority, "during the cut", violations).await;
             sleep_until(end).await;
-            wait_for(|| sides.both_have_written()).await;
-            if !sides.both_have_written() {
-                violations.push("one side of the cut has acknowledged no message".into());
+            wait_for(|| sides.has_majority_written()).await;
+            if !sides.has_majority_written() {
+                violations.push("the majority has acknowledged no message during the cut".into());
             }
             network.heal_all();
         };

@@ -21,23 +21,22 @@ const MESSAGES: u32 = 20;
 pub(super) struct Sides {
     /// Each room with its acknowledged messages.
     rooms: Vec<(String, Mutex<Vec<Arc<str>>>)>,
-    /// For each side, true once one of its messages has been acknowledged.
-    has_written: [AtomicBool; 2],
+    /// True once the majority has acknowledged a message.
+    has_majority_written: AtomicBool,
 }
 
 impl Sides {
-    /// Names three rooms per node. The cut-off node accepts messages only for the rooms of which it has a replica, so a
-    /// single room might get none from it.
+    /// Names three rooms per node, so that the cut-off node is the primary of some.
     pub(super) fn new(nodes: usize) -> Self {
         let rooms = (0..3 * nodes).map(|number| (format!("split-{number}"), Mutex::default())).collect();
-        Self { rooms, has_written: Default::default() }
+        Self { rooms, has_majority_written: AtomicBool::new(false) }
     }
 
-    pub(super) fn both_have_written(&self) -> bool {
-        self.has_written.iter().all(|side| side.load(Ordering::Relaxed))
+    pub(super) fn has_majority_written(&self) -> bool {
+        self.has_majority_written.load(Ordering::Relaxed)
     }
 
-    /// Writes to every room through both `nodes`, for the length of the cut.
+    /// Writes to every room through both `nodes`, for the length of the cut. The first is in the majority.
     pub(super) async fn write(&self, nodes: [SocketAddr; 2], cut: Duration) -> Result<(), Failure> {
         let end = Instant::now() + cut;
         let sender = async |side: usize, room: usize| {
@@ -48,7 +47,7 @@ impl Sides {
                 let id: Arc<str> = format!("{user}-{number}").into();
                 if say(&mut connection, &user, room, &id).await?.is_ok() {
                     acknowledged.lock().push(id);
-                    self.has_written[side].store(true, Ordering::Relaxed);
+                    self.has_majority_written.fetch_or(side == 0, Ordering::Relaxed);
                 }
                 sleep(cut / MESSAGES).await;
             }

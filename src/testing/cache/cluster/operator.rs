@@ -18,9 +18,6 @@ impl Cluster {
             (0..self.len()).filter(|place| self.is_open(*place) && !self.is_draining(*place)).collect();
         let turn = self.draw(22, 0, 0, self.order, 64) as usize;
         let Some(place) = staying.get(turn % staying.len().max(1)).copied() else { return Ok(()) };
-        if self.setup.config.needs_majority() {
-            self.input(place, |node, now| node.give_up_absent(now))?;
-        }
         for partition in self.stuck() {
             self.loss_accepted.insert(partition.get());
             self.input_of(place, (partition.get() % self.setup.shards) as usize, |node, now| {
