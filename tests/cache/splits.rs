@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use muster_router::cache::{
-    Applied, Cache, CacheConfig, CacheError, CallOptions, Partition, PartitionId, Term, WriteMode,
+    Applied, Cache, CacheError, CallOptions, Partition, PartitionId, Term, WriteMode,
 };
 use muster_router::cache::{CacheEvent, Loser, OwnerState};
 use muster_router::transport::memory::Network;

@@ -170,7 +170,8 @@ pub(super) fn run(
         let is_strict = scenario == Scenario::RequiredMajority
             || (scenario == Scenario::Newcomers && seed.is_multiple_of(2));
         let require_majority = majority_of(seed, is_strict);
-        let retains_all = scenario.has_edits() || is_strict || scenario == Scenario::AllCutOff;
+        let retains_all =
+            scenario.has_edits() || require_majority != Some(false) || scenario == Scenario::AllCutOff;
         let retains_few = (scenario == Scenario::Chaos && seed.is_multiple_of(2))
             || (scenario.is_about_splits() && !retains_all && seed.is_multiple_of(4));
         let is_slow = scenario.is_about_splits() && seed.is_multiple_of(3);
