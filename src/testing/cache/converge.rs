@@ -46,7 +46,9 @@ pub(super) fn converge(cluster: &mut Cluster, seed: u64) -> Result<Duration, Vio
     // Let merges finish and pending operations time out.
     let timeout_ms = cluster.setup().timeout_ms;
     cluster.apply(Step::Time(3000 + timeout_ms as u16))?;
-    if cluster.setup().kind == Kind::Wild && !cluster.is_fully_replicated() {
+    // A drain can end after the rest has begun. Its node stops without a goodbye, so it keeps its vote.
+    let has_restarted = cluster.setup().config.needs_majority() && restart_stopped(cluster)?;
+    if has_restarted || (cluster.setup().kind == Kind::Wild && !cluster.is_fully_replicated()) {
         // A node that started alone looked fully replicated. It has now met the others, and waits with them
         // for crashed owners that they know of.
         until_at_rest(cluster, all)?;
@@ -130,14 +132,24 @@ fn until_at_rest(cluster: &mut Cluster, all: bool) -> Result<Duration, Violation
         }
         // A node that was draining at the time of healing has now left, but the creation of a partition may
         // need it to reach `expected_nodes`.
-        for place in 0..cluster.len() {
-            if all && !cluster.is_running(place) {
-                cluster.apply(Step::Start(place as Place))?;
-                cluster.apply(Step::Open(place as Place))?;
-            }
+        if all {
+            restart_stopped(cluster)?;
         }
     }
     Ok(cluster.now() - since)
+}
+
+/// Starts every node that is not running. Returns `true` if there was one.
+fn restart_stopped(cluster: &mut Cluster) -> Result<bool, Violation> {
+    let mut has_restarted = false;
+    for place in 0..cluster.len() {
+        if !cluster.is_running(place) {
+            cluster.apply(Step::Start(place as Place))?;
+            cluster.apply(Step::Open(place as Place))?;
+            has_restarted = true;
+        }
+    }
+    Ok(has_restarted)
 }
 
 /// Checks that a put, a delete and reads in every mode succeed from every open node.
