@@ -325,6 +325,9 @@ impl Broadcasts {
     ) -> Result<Started, NotStarted> {
         // The receipt of a node that has not met its cluster would name no missing node.
         if broadcast.ticket.is_some() && matches!(broadcast.audience, Audience::Group) {
+            if let Some(nodes) = driver.shut_out_by() {
+                return Err(NotStarted::Failed(BroadcastError::Unsupported { nodes }));
+            }
             match driver.readiness.peer_wait() {
                 PeerWait::Discovering => {
                     return Err(NotStarted::Refused(Box::new(broadcast), Refusal::Relay(None)));

@@ -325,7 +325,7 @@ impl Driver {
     }
 
     /// Returns the outdated nodes, if this node has been started into their cluster and must refuse calls for its data.
-    #[cfg(feature = "cache")]
+    #[inline]
     pub(crate) fn shut_out_by(&self) -> Option<Vec<NodeId>> {
         if !self.readiness.is_shut_out() {
             return None;

@@ -236,10 +236,9 @@ pub enum BroadcastError {
         /// The maximum size, in bytes.
         max: usize,
     },
-    /// Never returned: every node that can join the cluster accepts
-    /// [broadcasts to several groups](crate::Muster::broadcast_to_groups).
+    /// This node has been started into a cluster whose release is [too old](crate::guide::upgrade#older-clusters).
     #[error(
-        "nothing was sent: the capability group-lists is missing on {}; finish the upgrade first",
+        "nothing was sent: it needs release 0.1.5 or later on {}",
         nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
     )]
     Unsupported {

@@ -38,12 +38,9 @@ impl<M: Clone> Node<M> {
     /// Panics in a debug build if an invariant is broken. No-op in a release build.
     #[inline]
     pub(super) fn debug_check(&self) {
-        #[cfg(debug_assertions)]
-        {
+        if cfg!(debug_assertions) {
             let checked = self.check_up_to(DEBUG_CHECK_MAX_GROUPS);
             debug_assert!(checked.is_ok(), "{}", checked.err().unwrap_or_default());
         }
-        #[cfg(not(debug_assertions))]
-        let _ = DEBUG_CHECK_MAX_GROUPS;
     }
 }

@@ -90,6 +90,8 @@ async fn assert_shut_out(node: &Muster, by: &[&str]) {
     assert_eq!(outdated(&health.serving.reasons), by);
     assert_eq!(outdated(&health.started.reasons), by);
     assert!(health.live.ok);
+    let error = node.broadcast("room", "text").await.unwrap_err();
+    assert!(error.to_string().ends_with(&format!("0.1.5 or later on {}", by.join(", "))), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -103,6 +103,7 @@ impl Leases {
         self.held.retain(|_, held| held.back().is_some_and(|lease| lease.until > now));
     }
 
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn len(&self) -> usize {
         self.granted.len() + self.held.len()
     }

@@ -100,6 +100,7 @@ impl Log {
         self.entries.iter().filter(|entry| entry.index > self.applied.index)
     }
 
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn len(&self) -> usize {
         self.entries.len()
     }

@@ -395,6 +395,7 @@ impl Consensus {
 
     /// Returns the number of queued effects, proposals, log entries, configs and remembered senders, for
     /// checking that memory stays bounded.
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn footprint(&self) -> usize {
         self.effects.len() + self.undecided().count() + self.group.as_ref().map_or(0, Group::footprint)
     }

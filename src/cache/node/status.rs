@@ -441,10 +441,9 @@ impl CacheNode {
     /// Checks the invariants in debug builds, if the shard is small enough to do so after every input.
     #[inline]
     pub(super) fn debug_check(&self) {
-        #[cfg(debug_assertions)]
         let entries = |replica: &Replica| replica.store().len() + replica.store().tombstones();
-        #[cfg(debug_assertions)]
-        if self.shared.replicas.len() <= 32 && self.shared.replicas.iter().map(entries).sum::<u64>() <= 64 {
+        let replicas = &self.shared.replicas;
+        if cfg!(debug_assertions) && replicas.len() <= 32 && replicas.iter().map(entries).sum::<u64>() <= 64 {
             let checked = self.check_invariants();
             debug_assert!(checked.is_ok(), "{}", checked.err().unwrap_or_default());
         }

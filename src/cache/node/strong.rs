@@ -254,6 +254,7 @@ impl Strong {
     }
 
     /// Returns the number of entries in all tables, for the tests that detect unbounded growth.
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn len(&self) -> usize {
         self.consensus.footprint() + self.leases.len() + self.drain_confirmed.len()
     }

@@ -190,6 +190,7 @@ impl Group {
     }
 
     /// Returns the number of log entries, remembered senders and configs, for checking that memory stays bounded.
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn footprint(&self) -> usize {
         self.raw.store().len() + self.senders.len() + self.state().configs.len()
     }
