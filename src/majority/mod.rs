@@ -178,6 +178,8 @@ pub(crate) struct StableView {
     is_healing: bool,
     /// True once this node has agreed on a view that includes another member.
     has_agreed_with_peer: bool,
+    /// True once this node has been an installed voter of a cluster.
+    has_had_vote: bool,
     /// When the members, or those that drain, last changed.
     changed_at: Duration,
     /// The time of the last input.
@@ -207,6 +209,7 @@ impl StableView {
             was_agreed: false,
             is_healing: false,
             has_agreed_with_peer: false,
+            has_had_vote: false,
             changed_at: Duration::ZERO,
             now: Duration::ZERO,
             recheck_at: None,
@@ -313,9 +316,12 @@ impl StableView {
     /// Returns `true` while this node has joined the majority, but is not an installed voter yet. Until then it cannot
     /// stand in for a voter that has crashed.
     pub(crate) fn awaits_own_vote(&self) -> bool {
-        let is_voter = self.voters.term() > Term::ALONE && self.voters.installed().contains(&self.me);
         let stays_with_peers = self.seen.members.len() > 1 && !self.seen.draining.contains(&self.me);
-        !is_voter && stays_with_peers && self.has_majority()
+        !self.is_voter() && stays_with_peers && self.has_majority()
+    }
+
+    fn is_voter(&self) -> bool {
+        self.voters.term() > Term::ALONE && self.voters.installed().contains(&self.me)
     }
 
     /// Returns `true` if the members that stay would lose the majority without this node and those that drain.
@@ -388,6 +394,15 @@ impl StableView {
 
     fn absent_voters(&self) -> Vec<Peer> {
         self.absent().map(|(peer, _)| peer).filter(|peer| self.voters.contains(peer)).cloned().collect()
+    }
+
+    /// Returns `true` if new nodes have brought this side to the number of the voters. A node that has lost its vote and
+    /// returned is no replacement. It cannot tell which of its peers have lost theirs, so it leaves the count to them.
+    fn has_former_size(&self) -> bool {
+        let has_lost_vote = self.has_had_vote && !self.voters.contains(&self.me);
+        let returned = self.absences.with_fate(Fate::GivenUp);
+        let returned = returned.filter(|peer| self.is_member(peer) && !self.voters.contains(peer));
+        !has_lost_vote && self.seen.members.len() >= self.voters.installed_len() + returned.count()
     }
 
     fn has_restarted(&self, peer: &Peer) -> bool {
@@ -584,6 +599,7 @@ impl StableView {
         // Rules 1 to 4. This node promises before it counts, because its own promise may be the last one.
         self.vote(&missing);
         self.count_votes();
+        self.has_had_vote = self.has_had_vote || self.is_voter();
         // Rule 6 applies only to a side that the vote has left a minority.
         self.continue_if_replaced();
         if self.former_shortfall().is_none() {
@@ -730,7 +746,7 @@ impl StableView {
             let vanished = self.absent().filter(|(peer, _)| !self.has_restarted(peer));
             last_vanished = vanished.map(|(_, since)| since).max();
         }
-        let has_former_size = self.seen.members.len() >= self.voters.installed_len();
+        let has_former_size = self.has_former_size();
         if self.replacement.handle_minority(has_former_size, last_vanished, self.seen.is_agreed, self.now) {
             self.remember_voters();
             self.continue_alone();

@@ -40,9 +40,9 @@ impl Replacement {
 
     /// Handles a view in which this node is in the minority. Returns `true` if the minority continues now.
     ///
-    /// `has_former_size` is true if the view has as many nodes as there are voters. `last_vanished` is set if the view
-    /// would be a majority with restarted nodes counted as voters. It is the time at which the last absent node that
-    /// has not restarted left.
+    /// `has_former_size` is true if new nodes have filled the view to the number of voters.
+    /// `last_vanished` is set if the view would be a majority with restarted nodes counted as voters. It is the time at
+    /// which the last absent node that has not restarted left.
     pub(super) fn handle_minority(
         &mut self,
         has_former_size: bool,

@@ -185,6 +185,48 @@ async fn the_majority_grants_no_lock_that_only_the_minority_stores() {
     assert_eq!((locks.count().await, losses(&shop.all)), (Ok(KEYS.into()), 0));
 }
 
+// Catches: a minority that takes the nodes which return from an earlier split for replacements.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_split_that_moves_leaves_one_side_serving() {
+    for (names, lost) in [(&THREE[..], 1), (&FIVE, 2)] {
+        let shop = Shop::start(names).await;
+        let (stay, return_later) = names.split_at(names.len() - lost);
+        shop.cut(stay, return_later);
+        sleep(40 * SECOND).await;
+        shop.network.heal_all();
+        shop.cut(&names[..lost], &names[lost..]);
+        sleep(120 * SECOND).await;
+        assert!(refused(&shop.table("a", "values")).await < KEYS as usize);
+        for (name, node) in names.iter().zip(&shop.nodes).skip(lost) {
+            assert_eq!(refused(&shop.table(name, "values")).await, KEYS as usize, "{name} of {names:?}");
+            assert!(!node.health().majority.ok);
+        }
+        shop.heal().await;
+    }
+}
+
+// Catches: the same in a majority, which then starts the partitions of the other side empty.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_node_that_returns_replaces_no_owner() {
+    let mut shop = Shop::with(CacheConfig::new("shop").replicas(1), &FIVE).await;
+    shop.cut(&["e"], &FIVE[..4]);
+    sleep(5 * SECOND).await;
+    shop.nodes[0].accept_loss();
+    ready(&shop.all[..4]).await;
+    let locks = shop.table("a", "locks");
+    assert_eq!(lock_all(&locks).await.len(), KEYS as usize);
+    shop.cut(&["d"], &["a", "b", "c", "x"]);
+    sleep(5 * SECOND).await;
+    FIVE[..3].iter().for_each(|name| shop.network.heal(name, "e"));
+    sleep(120 * SECOND).await;
+    assert_eq!(lock_all(&locks).await, BTreeSet::new());
+    shop.join(&["x"]).await;
+    sleep(62 * SECOND).await;
+    assert_eq!(refused(&shop.table("a", "values")).await, 0);
+}
+
 #[cfg(feature = "history")]
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]

@@ -14,13 +14,14 @@ use crate::types::{Peer, VecMap, VecSet};
 
 #[derive(Clone, Copy, Debug)]
 struct Vacancy {
-    /// The number of participants before the peer went, without those that were leaving anyway.
+    /// The number of participants before the peer went, without those that were leaving anyway, and with those that
+    /// have since returned from an earlier fault.
     former_size: usize,
     /// When the peer counts as replaced. It is set while the cache has its former size.
     filled_at: Option<Duration>,
 }
 
-/// The absent peers that a partition may be waiting for. Methods are getters and inputs.
+/// The absent peers, while a partition may be waiting for one. Methods are getters and inputs.
 #[derive(Debug, Default)]
 pub(super) struct Replacements {
     vacancies: VecMap<Peer, Vacancy>,
@@ -53,6 +54,12 @@ impl Replacements {
         // The voters still include the nodes that have gone a moment earlier, in the same fault.
         let former_size =
             before.side.voters.len().max(before.live.len()).saturating_sub(before.draining.len());
+        let has_returned =
+            |peer: &&Peer| before.departed.missing.contains(*peer) && !self.vacancies.contains_key(*peer);
+        let returned = live.difference(&before.live).filter(has_returned).count();
+        for vacancy in self.vacancies.values_mut() {
+            vacancy.former_size += returned;
+        }
         for peer in before.live.difference(live) {
             self.vacancies.insert(peer.clone(), Vacancy { former_size, filled_at: None });
         }
@@ -62,9 +69,16 @@ impl Replacements {
                 self.vacancies.insert(peer.clone(), Vacancy { former_size: 0, filled_at: Some(now) });
             }
         }
+        if self.vacancies.is_empty() {
+            return;
+        }
+        let absent: VecSet<&Peer> = stable.absent().map(|(peer, _)| peer).collect();
+        let given_up: VecSet<&Peer> = stable.with_fate(Fate::GivenUp).collect();
+        self.vacancies.retain(|peer, _| absent.contains(peer) || given_up.contains(peer));
         // A config that names an absent peer may still be on its way here.
-        let is_absent = |peer: &Peer| stable.absent().any(|(absent, _)| absent == peer);
-        self.vacancies.retain(|peer, _| !live.contains(peer) && (is_absent(peer) || is_owner(peer)));
+        if !self.vacancies.keys().any(|peer| absent.contains(peer) || is_owner(peer)) {
+            self.vacancies.clear();
+        }
         for vacancy in self.vacancies.values_mut() {
             if live.len() < vacancy.former_size {
                 vacancy.filled_at = None;
