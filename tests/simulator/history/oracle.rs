@@ -27,6 +27,8 @@ impl Client {
 /// The record of one group. Payloads are unique, and all clients subscribed before the first publish.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
+    /// True if a clear may have taken effect, which resets the subscribers.
+    pub(super) was_cleared: bool,
     pub(super) acknowledged: Vec<(Position, Bytes)>,
     /// The payloads that only one primary can have appended: they have no key, and met no change of the network.
     pub(super) appended_once: HashSet<Bytes>,
@@ -158,7 +160,10 @@ impl Ledger {
             if client.position() != end && (self.may_be_removed.is_empty() || !is_past_stored) {
                 return Err(format!("stuck: at {:?}, but the end is {end:?}", client.position()));
             }
-            if let Some(reset) = client.resets().next().filter(|_| allowed == Allowed::Nothing) {
+            let is_from_clear = |reset: &Reset| self.was_cleared && reset.cause() == ResetCause::Lost;
+            if let Some(reset) =
+                client.resets().find(|reset| allowed == Allowed::Nothing && !is_from_clear(reset))
+            {
                 return Err(format!("reset: {reset:?}"));
             }
             if client.resets().any(|reset| reset.cause() == ResetCause::Trimmed) {

@@ -79,6 +79,7 @@ impl World {
     pub(super) fn account_for_clears(&self) {
         for (group, clear, is_acknowledged) in self.clears.take() {
             let mut ledger = self.ledgers[group].borrow_mut();
+            ledger.was_cleared = true;
             for (payload, publish) in self.publishes.borrow().iter() {
                 if publish.start < clear.end + CLOCK_ERROR {
                     ledger.may_be_removed.insert(payload.clone());

@@ -268,7 +268,7 @@ impl World {
             }
             let ledger = ledger.borrow();
             ledger
-                .check(&page.messages, page.next, self.allowed(group))
+                .check(&page.messages, page.next, self.allowed())
                 .map_err(|error| format!("{error} in {group}"))?;
             report.removed += ledger.acknowledged.iter().filter(|it| ledger.removed.contains(&it.1)).count();
             report.published += ledger.acknowledged.len();
@@ -294,15 +294,12 @@ impl World {
     }
 
     /// A counted loss is allowed only with a cause: a limit that the publishers reach.
-    fn allowed(&self, group: &str) -> Allowed {
-        // A clear resets the group's subscribers.
-        let was_cleared = self.clears.borrow().iter().any(|(cleared, ..)| GROUPS[*cleared] == group);
+    fn allowed(&self) -> Allowed {
         let has_cause = self.config.max_messages < 10_000;
         if has_cause && self.count(|stats| stats.messages_lost) > 0 {
             Allowed::Losses
         } else if self.scenario == Scenario::Chaos
             || self.may_move.get()
-            || was_cleared
             || (self.scenario.is_about_splits() && self.config.require_majority == Some(false))
         {
             Allowed::Moves
