@@ -105,7 +105,11 @@ fn call(cluster: &mut Harness, place: usize, key: i64, op: KeyOp) -> Result<Opti
 /// Returns the number of the two deletes that were acknowledged.
 pub(crate) fn run_full_split(seed: u64, rules: Rules) -> Result<u64, Violation> {
     let mut random = Random::new(seed);
-    let config = CacheConfig::new("c").partitions(1).max_record_len(1024).max_partition_bytes(4096);
+    let config = CacheConfig::new("c")
+        .partitions(1)
+        .max_record_len(1024)
+        .max_partition_bytes(4096)
+        .require_majority(false);
     let mut cluster = Harness::new(3, config, rules, seed)?;
     let mut sides = cluster.owners(PartitionId::new(0));
     sides.rotate_left(random.below(2));
