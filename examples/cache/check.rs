@@ -146,16 +146,15 @@ async fn check_double_restart() -> Result<(), Failure> {
     network.crash("b");
     network.crash("c");
     let (b, c) = tokio::try_join!(Node::start(&network, "b", &config), Node::start(&network, "c", &config))?;
+    // The survivor refuses calls until it has met both.
+    let nodes = [a, b, c];
+    until_settled(&nodes).await?;
+    let recovered = start.elapsed();
     let mut hits = 0;
     for i in 0..KEYS {
-        hits += usize::from(a.cache.get_key(key(i)).await? == [record![key(i), i as i64]]);
+        hits += usize::from(nodes[0].cache.get_key(key(i)).await? == [record![key(i), i as i64]]);
     }
-    let answered = start.elapsed();
-    until_settled(&[a, b, c]).await?;
-    println!(
-        "double restart: {hits} hits and {} misses in {answered:.1?}, no errors; all nodes ready",
-        KEYS - hits
-    );
+    println!("double restart: all nodes ready after {recovered:.1?}; {hits} hits and {} misses", KEYS - hits);
     ensure(hits > 0, "the surviving node lost its keys")
 }
 
