@@ -242,8 +242,7 @@
 //! * **Two nodes reach all others but not each other** (a partial split). Neither can use the partitions that the other
 //!   serves. Each sees a majority, so the other nodes decide which of them continues a partition that they share. No
 //!   acknowledged `Sync` write is lost, and neither gives the other up until you call
-//!   [`accept_loss`](crate::Muster::accept_loss). A scope event names the pair. The node that loses a partition keeps
-//!   its read lease, so its reads can be stale for about a round trip, until another node has told it.
+//!   [`accept_loss`](crate::Muster::accept_loss). A scope event names the pair.
 //!
 //! # Limits
 //!

@@ -22,7 +22,7 @@
 //!   such writes. The owners also answer a `Quorum` read themselves.
 //!
 //! The peers promise nothing: the lease rests on their link timeouts. If a single link breaks, its far end can take
-//! over while the other peers renew the lease. They then tell the deposed primary; see `Replica::inform_deposed`.
+//! over while the other peers renew the lease. They then tell the deposed primary first; see `replica::deposal`.
 
 use std::time::Duration;
 

@@ -67,6 +67,7 @@ pub(super) struct AppendArgs {
 }
 
 /// The payload of a received [`ReplicaMessage::NewConfig`].
+#[derive(Debug)]
 pub(super) struct NewConfigArgs {
     pub(super) config: Config,
     pub(super) lineage: Lineage,
@@ -78,7 +79,7 @@ pub(super) struct NewConfigArgs {
 
 impl NewConfigArgs {
     /// Returns true if the message comes from the config's own primary, and its fields agree with each other.
-    fn is_sound(&self, from: &Peer) -> bool {
+    pub(super) fn is_sound(&self, from: &Peer) -> bool {
         let Self { config, lineage, since, .. } = self;
         config.is_sound()
             && config.epoch.primary == *from

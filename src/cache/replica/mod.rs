@@ -76,8 +76,8 @@
 //!   older primary can reach a majority; and
 //! * a majority of the new owners has every write up to the base, so that any later takeover finds them.
 //!
-//! There are no leases in these modes. A deposed primary answers reads and `Async` writes until it learns of
-//! the later epoch.
+//! A deposed primary answers reads and `Async` writes until it learns of the later epoch. In a cache that needs a
+//! majority, its reads end before its successor commits: with its read lease, or because a witness tells it (`deposal`).
 //!
 //! # Merging after a split
 //! Both sides of a split may serve: the old primary on one, and a quorum of the owners on the other. When
@@ -106,6 +106,7 @@ use crate::types::{Peer, VecSet};
 
 mod budget;
 mod candidacy;
+mod deposal;
 mod effect;
 mod follower;
 mod late_acks;
@@ -227,6 +228,7 @@ pub(crate) struct Replica {
     offer: Option<Box<OutgoingOffer>>,
     /// What this node knows of primaries on other sides of a split.
     rivals: Rivals,
+    deposal: Option<Box<deposal::Deposal>>,
     /// A promise above the followed epoch, which is reported to the primary if its takeover does not happen.
     stale_promise: Option<StalePromise>,
     /// The number of streams that this node has opened as primary, and so the ID of the latest.
@@ -255,6 +257,7 @@ impl Replica {
             candidacy: Candidacy::default(),
             offer: None,
             rivals: Rivals::default(),
+            deposal: None,
             stale_promise: None,
             last_stream_id: 0,
             // A reopened cache is the same peer and must not reuse an epoch, so the counter grows with the
@@ -393,6 +396,10 @@ impl Replica {
             }
             M::Ack { epoch, end, whole } => self.on_ack(from, &epoch, end, whole, ctx),
             other => {
+                if let Some(deposal) = &mut self.deposal {
+                    deposal.handle_message(from, &other);
+                    self.advance_deposal(ctx);
+                }
                 let before = self.config().map(|config| config.epoch.counter);
                 self.handle_control_message(from, other, ctx);
                 self.follow_strides(before, Some(from), ctx);
@@ -421,7 +428,7 @@ impl Replica {
             }
             M::AcceptLoss => self.on_accept_loss(ctx),
             M::NewConfig { config, lineage, since, effective, goes_on, stream } => {
-                self.on_new_config(
+                self.on_proposed_config(
                     from,
                     follower::NewConfigArgs { config, lineage, since, effective, goes_on, stream },
                     ctx,
@@ -527,6 +534,7 @@ impl Replica {
     /// fast path, [`Self::advance_replication`].
     fn reconcile(&mut self, ctx: Context<'_>) {
         self.outputs.cancel_wake();
+        self.advance_deposal(ctx);
         match self.role {
             Role::Leading(_) => self.run_primary(ctx),
             Role::Idle | Role::Following(_) => self.advance_takeover(ctx),
@@ -595,6 +603,8 @@ impl Replica {
         if let Some(inquiry) = &self.inquiry {
             unreachable.extend(inquiry.peers().filter(is_unreachable).cloned());
         }
+        unreachable
+            .extend(self.deposal.iter().map(|deposal| deposal.successor()).filter(is_unreachable).cloned());
         for peer in &unreachable {
             self.forget_peer(peer, ctx);
         }
@@ -611,6 +621,10 @@ impl Replica {
             inquiry.forget_peer(peer);
         }
         self.candidacy.forget_peer(peer);
+        self.deposal.take_if(|deposal| deposal.successor() == peer);
+        if let Some(deposal) = &mut self.deposal {
+            deposal.forget_peer(peer);
+        }
         if self.offer.as_ref().is_some_and(|offer| offer.to == *peer) {
             self.offer = None;
         }

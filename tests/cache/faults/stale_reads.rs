@@ -186,6 +186,27 @@ async fn a_node_that_regains_one_link_returns_no_deleted_session() {
     }
 }
 
+// Catches: a witness that lets the far end of a broken link commit before the deposed primary has stopped reading.
+#[tokio::test(start_paused = true)]
+async fn the_primary_behind_one_broken_link_returns_no_overwritten_session() {
+    for delay in [1, 50, 200] {
+        let world = World::new(["a", "b", "c"], LinkConfig::default()).await;
+        let [a, b, _] = &world.all[..] else { unreachable!() };
+        let is_shared = |key: &String| {
+            let owners = a.status(a.partition_of(key.as_str())).unwrap().owners;
+            owners[0].node.as_str() == "a" && owners[1].node.as_str() == "b"
+        };
+        world.network.delay("c", "a", delay * MILLISECOND..(delay + 1) * MILLISECOND);
+        world.network.cut_seen_by("b", "a");
+        let overwrite_and_read = async |key: String| {
+            b.put(record![&key, "revoked"]).await.unwrap();
+            a.get_key(&key).await.is_ok_and(|records| records != [record![&key, "revoked"]])
+        };
+        let stale = join_all((0..SESSIONS).map(session).filter(is_shared).map(overwrite_and_read)).await;
+        assert!(stale.len() > 5 && !stale.contains(&true), "{stale:?} at {delay} ms");
+    }
+}
+
 // Catches: a lease from one fixed peer or from the other owner, and one that a change of the view ends.
 #[tokio::test(start_paused = true)]
 async fn one_crash_in_three_delays_no_other_read() {
