@@ -128,6 +128,7 @@ mod program;
 mod rest;
 mod restarts;
 mod run;
+mod state;
 mod substitutes;
 mod task;
 mod tenant;
@@ -160,8 +161,10 @@ use tenant::ActorTenant;
 ///
 /// MessagePack cannot hold `Some(None)`, `Some(())`, or an untagged variant that an earlier variant also accepts, so the
 /// sender reads each value back. A message that would change fails with [`BadMessage`](ActorError::BadMessage), and a
-/// reply with [`BadReply`](ActorError::BadReply). A state is never refused, which would lose all of it: it moves as it
-/// is read back, and its node logs an error with the key. Use an enum with named variants for such values.
+/// reply with [`BadReply`](ActorError::BadReply). Use an enum with named variants for such values.
+///
+/// A state moves unchanged if a [cache could store it](crate::cache::KeyValue), `Some(None)` included. Any other is not
+/// refused, which would lose all of it: it moves as its type reads it back, and its node logs an error with the key.
 pub trait Actor: 'static {
     /// What callers send.
     type Message: Serialize + DeserializeOwned + Send;

@@ -11,9 +11,8 @@ use tokio::runtime::Handle;
 
 use super::run::Run;
 use super::threads::Threads;
-use super::{Actor, Context, Start};
+use super::{Actor, Context, Start, state};
 use crate::cache::TermError;
-use crate::cache::api::keyvalue::compact::to_compact_msgpack;
 use crate::cache::api::keyvalue::encoding::{from_msgpack, to_msgpack};
 use crate::cache::api::keyvalue::read_back::ReadBack;
 use crate::owners::Inherited;
@@ -104,9 +103,9 @@ impl Program {
             function,
             encode_state: |value| {
                 let state = value.downcast::<A::State>().map_err(|_| "it has another type")?;
-                contained(move || to_compact_msgpack(&*state))
+                contained(move || state::encode(&*state))
             },
-            decode_state: |bytes| Ok(Box::new(decode::<A::State>(bytes)?)),
+            decode_state: |bytes| Ok(Box::new(contained(|| state::decode::<A::State>(bytes))?)),
             threads: Threads::new(runtime),
         }
     }

@@ -114,17 +114,24 @@ async fn other_values_of_the_same_types_arrive() {
     assert_arrives_as(Patch { title: None, cached: Some(1) }, Patch { title: None, cached: None }).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_state_that_messagepack_cannot_hold_moves_unchanged() {
+    for length in [1, 70_000] {
+        for value in [None, Some(None), Some(Some(0xc1_u8))] {
+            let state = (vec![0xc1_u8; length], Some(()), Patch { title: Some(None), cached: None }, value);
+            assert!(moved(state.clone()).await.0 == state);
+            assert!(moved((vec![0xc1_u8; length], value)).await.0 == (state.0, value));
+        }
+    }
+}
+
 // Catches: a silent change, and a whole state that is lost for the sake of one field.
 #[tokio::test(start_paused = true)]
-async fn a_state_that_would_change_moves_and_logs_an_error() {
+async fn a_state_whose_type_reads_it_as_another_variant_moves_and_logs_an_error() {
     let logs = logs::logs();
     let errors = || logs.lines(&["ERROR", "keepers", "a different value"]).len();
-    for (length, earlier) in [(1, 0), (70_000, 1)] {
-        let text = "x".repeat(length);
-        let state = (text.clone(), None::<Option<u8>>);
-        assert!(moved(state.clone()).await.0 == state);
-        assert_eq!(errors(), earlier);
-        assert!(moved((text, Some(None))).await.0 == state);
-        assert_eq!(errors(), earlier + 1);
-    }
+    assert_eq!(moved(Untagged::Narrow(1)).await.0, Untagged::Narrow(1));
+    assert_eq!(errors(), 0);
+    assert_eq!(moved(Untagged::Wide(1)).await.0, Untagged::Narrow(1));
+    assert_eq!(errors(), 1);
 }

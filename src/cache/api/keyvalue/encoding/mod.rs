@@ -26,6 +26,8 @@ use crate::cache::term::{to_compact_term, to_term_within};
 use crate::cache::{MAX_TERM_DEPTH, Term, TermError, from_term, to_term};
 
 const TAG: &str = "muster/msgpack";
+/// A variant with fields takes two levels.
+const MAX_MSGPACK_DEPTH: usize = 2 * MAX_DEPTH + 2;
 
 /// The reason why a value cannot be encoded faithfully.
 pub(super) const CHANGED: &str =
@@ -86,13 +88,20 @@ pub(crate) fn from_msgpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TermE
     read_msgpack(bytes).map(|(value, _)| value)
 }
 
+/// Returns the bytes that follow the first value.
+pub(crate) fn after_msgpack(mut bytes: &[u8]) -> Result<&[u8], TermError> {
+    let mut reader = rmp_serde::Deserializer::new(&mut bytes);
+    reader.set_max_depth(MAX_MSGPACK_DEPTH);
+    IgnoredAny::deserialize(&mut reader).map_err(|error| TermError::Custom(error.to_string()))?;
+    Ok(bytes)
+}
+
 /// Reads a value. Also returns `true` if another value of its type may have the same bytes.
 pub(super) fn read_msgpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, bool), TermError> {
     let reader = || rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
-    // The deserializer does not count the nesting of enums, so check the depth without the type first. A
-    // variant with fields takes two levels.
+    // The deserializer does not count the nesting of enums, so check the depth without the type first.
     let mut untyped = reader();
-    untyped.set_max_depth(2 * MAX_DEPTH + 2);
+    untyped.set_max_depth(MAX_MSGPACK_DEPTH);
     let checked = IgnoredAny::deserialize(&mut untyped);
     let is_ambiguous = Cell::new(false);
     let value = checked.and_then(|_| T::deserialize(Limited::new(&mut reader(), &is_ambiguous)));
