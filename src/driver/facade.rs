@@ -117,6 +117,12 @@ impl Driver {
         self.gaps.absent_peers()
     }
 
+    /// Returns `true` if the address of some absent peer has not refused a dial, so that it has not just crashed.
+    #[cfg(feature = "cache")]
+    pub(crate) fn has_silent_peers(&self) -> bool {
+        !self.gaps.silent_peers().is_empty()
+    }
+
     /// Sends a request, and waits for the response while the peer makes progress every `idle_timeout`. If the
     /// future is dropped, the peer may still execute the request.
     pub(crate) fn call(

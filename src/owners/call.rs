@@ -320,6 +320,7 @@ impl Outgoing {
             match found {
                 Ok(location) => return self.reserve_at(location, place).await,
                 Err(error @ CallError::NotServed { .. }) if !self.expects_server(place) => return Err(error),
+                Err(CallError::NoOwner) if self.is_cut_off() => return Err(CallError::NoOwner),
                 Err(error) => place.handle_refusal(place.round(), error),
             }
         }
@@ -360,6 +361,11 @@ impl Outgoing {
         let is_refused =
             self.purpose != Purpose::Tell && self.host().is_some_and(|host| host.lacks_majority());
         if is_refused { Err(CallError::NoOwner) } else { Ok(()) }
+    }
+
+    /// The counterpart of [`Self::check_majority`] on a node that does not serve the name, after its search for the owner.
+    fn is_cut_off(&self) -> bool {
+        self.purpose != Purpose::Tell && self.host().is_none() && self.client.is_cut_off()
     }
 
     /// Returns `true` if the call should wait although no node serves its name. The server may be restarting; if not,

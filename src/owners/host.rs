@@ -505,7 +505,7 @@ impl Host {
     /// Tells a node that does not serve who owns the key with this hash.
     fn answer_locate(&self, hash: u64) -> Answer {
         // The answer could name this node as the bridge, but a retired node forwards no more calls.
-        if self.retired.load(Ordering::Acquire) {
+        if self.retired.load(Ordering::Acquire) || self.lacks_majority() {
             return Answer::Refused;
         }
         let partitions = self.config.partitions;

@@ -20,6 +20,7 @@ use super::stats::Sample;
 use super::wire::{Answer, Control};
 use crate::cache::PartitionId;
 use crate::driver::Driver;
+use crate::driver::readiness::Reason;
 use crate::requests::handlers::BUDGET_BYTES;
 use crate::requests::{Outcomes, Request, RequestError};
 use crate::runtime::sync::Mutex;
@@ -132,6 +133,8 @@ pub(super) struct Client {
     in_flight: Mutex<VecMap<NodeId, Arc<Budget>>>,
     hints: Mutex<Option<Hints>>,
     was_served: AtomicBool,
+    /// True if the last search was made in a minority, and found no node that serves with a majority.
+    is_cut_off: AtomicBool,
 }
 
 impl Client {
@@ -145,6 +148,7 @@ impl Client {
             in_flight: Mutex::default(),
             hints: Mutex::default(),
             was_served: AtomicBool::new(false),
+            is_cut_off: AtomicBool::new(false),
         }
     }
 
@@ -155,6 +159,10 @@ impl Client {
 
     pub(super) fn handle_served(&self) {
         self.was_served.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.is_cut_off.load(Ordering::Relaxed)
     }
 
     /// Returns the service's number of partitions, once a peer has named an owner.
@@ -187,18 +195,27 @@ impl Client {
         sort_by_key(&mut links, |link| (link.suspect, Some(&link.peer.node) != informant.as_ref()));
         // A node that is still starting, or is cut off, may just not have reached the servers.
         let mut may_be_served = !driver.obstacles().is_empty() || !driver.absent_peers().is_empty();
+        let mut has_server = false;
+        let mut was_refused = false;
         for node in links.into_iter().map(|link| link.peer.node) {
             match host::ask(driver, &self.name, &node, &Control::Locate { hash }, LOCATE_TIMEOUT).await {
                 Ok((Answer::Located { partitions, owner: Some(owner), bridge }, _)) => {
                     let location = Location { owner, bridge };
                     self.remember(node, partitions, hash, location.clone());
+                    self.is_cut_off.store(false, Ordering::Relaxed);
                     return Search::Found(location);
                 }
+                Ok((Answer::Located { .. }, _)) => has_server = true,
+                Ok((Answer::Refused, _)) => was_refused = true,
                 Err(RequestError::NoSuchHandler { .. }) => {}
                 Ok(_) | Err(_) => may_be_served = true,
             }
         }
-        if may_be_served { Search::NoOwner } else { Search::NotServed }
+        // If the absent nodes have all crashed and none serves here, the call waits for a server to restart.
+        let is_minority = matches!(driver.majority.minority(), Some(Reason::Minority { .. }));
+        let is_cut_off = is_minority && !has_server && (was_refused || driver.has_silent_peers());
+        self.is_cut_off.store(is_cut_off, Ordering::Relaxed);
+        if has_server || was_refused || may_be_served { Search::NoOwner } else { Search::NotServed }
     }
 
     /// Caches the owner that `informant` has named. The earlier hints are dropped if the number of partitions has

@@ -37,6 +37,25 @@ async fn a_key_has_one_actor_while_both_sides_call_it() {
     assert_eq!(cluster.edits(KEYS).await, [(4, moved), (5, KEYS - moved)].into());
 }
 
+// Catches: a caller that waits out its timeout because only the serving nodes know of the lost majority.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_node_that_only_calls_is_refused_promptly_in_a_minority() {
+    for (side, others) in [(&["x"][..], &["a", "b", "c"][..]), (&["c", "x"], &["a", "b"])] {
+        let cluster = Cluster::new(KEYS).await;
+        let caller = cluster.builder("x").start().await.unwrap();
+        sleep(2 * SECOND).await;
+        assert_eq!(try_edits(&caller).await, (KEYS, 0));
+        cluster.split(side, others);
+        sleep(10 * SECOND).await;
+        let began = Instant::now();
+        assert_eq!(try_edits(&caller).await, (0, 0));
+        assert!(began.elapsed() < SECOND / 2, "{:?} with {side:?}", began.elapsed());
+        cluster.heal().await;
+        assert_eq!(try_edits(&caller).await, (KEYS, 0));
+    }
+}
+
 // Catches: a node that answers from empty states, which the heal then discards.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
