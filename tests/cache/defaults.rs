@@ -354,6 +354,24 @@ async fn nodes_with_new_names_end_the_wait_after_a_minute() {
     }
 }
 
+// Catches: a size that still includes the node which a rollout has retired, or that a passing newcomer lowers.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn replacements_count_although_a_rollout_then_stops_an_old_node() {
+    for (stopped, continues) in [("a", true), ("z", false)] {
+        let mut shop = Shop::start(&["a", "b", "c", "x"]).await;
+        shop.crash(&["b", "c"]);
+        sleep(10 * SECOND).await;
+        shop.join(&["y", "z"]).await;
+        sleep(10 * SECOND).await;
+        let node = shop.nodes.iter().find(|node| node.node().as_str() == stopped).unwrap();
+        let _has_ownerless_partitions = node.graceful_shutdown(20 * SECOND).await;
+        remove_node(stopped, &mut shop.nodes, &mut shop.all);
+        sleep(55 * SECOND).await;
+        assert_eq!(refused(&shop.table("y", "values")).await == 0, continues, "{stopped} has stopped");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn an_explicit_requirement_accepts_no_replacements_in_the_majority() {

@@ -12,11 +12,14 @@ use crate::cache::replica::Participants;
 use crate::majority::{Fate, REPLACED_AFTER, StableView};
 use crate::types::{Peer, VecMap, VecSet};
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Vacancy {
     /// The number of participants before the peer went, without those that were leaving anyway, and with those that
     /// have since returned from an earlier fault.
     former_size: usize,
+    /// The participants from before the peer went that were not leaving. One that shuts down while the cache has its
+    /// former size lowers that size, as it lowers the number of voters: the peer's replacement is still there.
+    elders: VecSet<Peer>,
     /// When the peer counts as replaced. It is set while the cache has its former size.
     filled_at: Option<Duration>,
 }
@@ -59,14 +62,24 @@ impl Replacements {
         let returned = live.difference(&before.live).filter(has_returned).count();
         for vacancy in self.vacancies.values_mut() {
             vacancy.former_size += returned;
+            let has_retired =
+                |peer: &&Peer| before.draining.contains(*peer) && vacancy.elders.contains(*peer);
+            if vacancy.filled_at.is_some() {
+                let retired = before.live.difference(live).filter(has_retired).count();
+                vacancy.former_size = vacancy.former_size.saturating_sub(retired);
+            }
         }
         for peer in before.live.difference(live) {
-            self.vacancies.insert(peer.clone(), Vacancy { former_size, filled_at: None });
+            let elders = before.live.difference(&before.draining).cloned().collect();
+            self.vacancies.insert(peer.clone(), Vacancy { former_size, elders, filled_at: None });
         }
         // A minority that continues has weighed its evidence in the vote.
         if before.side.shortfall_in_cache.is_some() && stable.has_majority() && stable.is_provisional() {
             for peer in stable.with_fate(Fate::GivenUp) {
-                self.vacancies.insert(peer.clone(), Vacancy { former_size: 0, filled_at: Some(now) });
+                self.vacancies.insert(
+                    peer.clone(),
+                    Vacancy { former_size: 0, elders: VecSet::new(), filled_at: Some(now) },
+                );
             }
         }
         if self.vacancies.is_empty() {
