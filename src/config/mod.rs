@@ -178,7 +178,7 @@ pub struct Config {
     ///
     /// Unless this is 1, a node that has a seed other than itself also
     /// [waits for a peer](crate::guide::operations#silent-seeds). With 1, it starts alone after `singleton_timeout`, as
-    /// a minority.
+    /// a minority, and a node [without seeds](crate::guide::operations#a-node-without-seeds) starts at once.
     #[serde(deserialize_with = "input::number_or_unset")]
     pub min_nodes: Option<usize>,
     /// This node's failure domain, such as an availability zone or a host name. Range: 1 to 255 bytes, without

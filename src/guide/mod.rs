@@ -454,6 +454,7 @@ pub mod troubleshooting {
 
 pub mod upgrade {
     //! [minority-serves]: crate::guide::failures#letting-a-minority-serve
+    //! [no-seeds]: crate::guide::operations#a-node-without-seeds
     //! [read-lease]: crate::guide::timeouts#the-read-lease
     //! [removal]: crate::guide::rooms#removing-a-user
     //! [silent-seeds]: crate::guide::operations#silent-seeds

@@ -446,6 +446,12 @@ impl Inbound {
         self.singleton_timeout
     }
 
+    /// Returns `true` if the scope's `min_nodes` is 1, so that it need not wait for peers.
+    #[cfg(feature = "tcp")]
+    pub(crate) fn may_start_alone(&self) -> bool {
+        self.min_nodes == Some(1)
+    }
+
     /// Returns the parameters that the link handshake must check.
     pub fn terms(&self) -> &Terms {
         &self.terms

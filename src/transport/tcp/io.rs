@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::auth::RefusalCause;
 use super::dial::Dialer;
 use super::discovery::{Action, AddressBook, Outcome};
+use super::former_peers::FormerPeers;
 use super::mesh::{Input, Mesh};
 use super::outage::Outage;
 use crate::transport::driver::{Event, Io, is_dialled};
@@ -19,13 +20,11 @@ use crate::types::{NodeId, Peer, VecMap};
 /// connections. The start is then delayed by up to this long, so that the node can link again.
 const RELINK_GRACE: Duration = Duration::from_millis(500);
 
-/// The time that a dial and its handshake are expected to take at most.
-const DIAL_MARGIN: Duration = Duration::from_secs(1);
-
 pub(super) struct TcpIo {
     mesh: Arc<Mesh>,
     dialer: Dialer,
     book: AddressBook,
+    former_peers: FormerPeers,
     /// Inputs that are taken before the driver handles its link events, and handled after those. The address book
     /// therefore learns of a link before it gets a message that arrived on that link.
     inputs: Vec<Input>,
@@ -75,6 +74,7 @@ impl Io for TcpIo {
             self.handle_input(input, now);
         }
         self.relink_by.take_if(|by| *by <= now);
+        self.former_peers.handle_timeout(now);
         if self.outage.poll_over(now, || self.book.reaches_all()) {
             self.mesh.driver.push(Event::Offline(None));
         }
@@ -94,10 +94,12 @@ impl Io for TcpIo {
         }
     }
 
-    /// Returns `true` once the start need not wait any longer: every known address has been tried, and no link under a
-    /// raised incarnation is awaited.
+    /// Returns `true` once the start need not wait any longer: every known address has been tried, and neither a link
+    /// under a raised incarnation nor a former peer is awaited.
     fn poll_tried(&mut self, _: Time) -> bool {
-        self.relink_by.is_none() && self.book.has_tried_all()
+        let awaits_dial =
+            self.former_peers.awaited_until().is_some() && self.book.other_addresses().is_empty();
+        self.relink_by.is_none() && !awaits_dial && self.book.has_tried_all()
     }
 
     /// Returns the other nodes' addresses and the unresolved names. The driver asks only while none has answered.
@@ -112,17 +114,18 @@ impl Io for TcpIo {
     /// Handles the end of initial discovery: tells the scope how long former peers may take to dial this node, and
     /// ends the quick retries of the seeds.
     fn handle_settled(&mut self) {
-        // A node that is its own only seed cannot tell its restart from the first start of the cluster. After a
-        // restart, its former peers dial it within `redial_cap`. Until then, the scope must not assume that the node
-        // is alone.
-        let redial_cap = self.mesh.settings.discovery.redial_cap;
-        self.mesh.driver.inbound().expect_dials(redial_cap.saturating_add(DIAL_MARGIN));
+        self.former_peers.end_wait();
+        self.mesh.driver.inbound().expect_dials(self.former_peers.may_dial_for(self.mesh.driver.now()));
         self.book.set_retrying(false);
         self.mesh.discovering.store(false, Ordering::Relaxed);
     }
 
     fn poll_timeout(&self) -> Option<Time> {
-        self.book.poll_timeout().into_iter().chain(self.relink_by).chain(self.outage.poll_timeout()).min()
+        let dials = self.former_peers.awaited_until();
+        [self.book.poll_timeout(), self.relink_by, self.outage.poll_timeout(), dials]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Queues discovery's leave messages, before the connections close.
@@ -138,12 +141,13 @@ impl Io for TcpIo {
 }
 
 impl TcpIo {
-    pub(super) fn new(dialer: Dialer, book: AddressBook) -> Self {
+    pub(super) fn new(dialer: Dialer, book: AddressBook, former_peers: FormerPeers) -> Self {
         let mesh = dialer.mesh.clone();
         Self {
             mesh,
             dialer,
             book,
+            former_peers,
             inputs: Vec::new(),
             relink_by: None,
             peer_list_sent: VecMap::new(),
@@ -182,6 +186,7 @@ impl TcpIo {
         self.book.handle_resuming(node, is_resuming, now);
         if let Some(live) = self.mesh.connection(node) {
             self.relink_by = None;
+            self.former_peers.end_wait();
             self.book.handle_linked(node, live.advertise.clone(), now);
             let raw = live.handle.raw;
             let sent_on = self.peer_list_sent.insert(node.clone(), raw);

@@ -101,7 +101,7 @@
 //!
 //! | situation | discovery settles | the node is then |
 //! |---|---|---|
-//! | It has no seed but itself. | At once. If the seed is not its advertised address, after three rounds of probes (300 ms) have led back to it too. | Ready, alone. |
+//! | It has no seed but itself. | When a peer dials it, or [none has done so in time](crate::guide::operations#a-node-without-seeds); `start` waits for that. If the seed is not its advertised address, three rounds of probes (300 ms) must have led back to it too. | Ready, alone or with that peer's cluster. |
 //! | A seed answers. | When the peers that the seed lists have been tried. Other seeds get 250 ms more to answer. | Ready with the cluster. |
 //! | No seed can be reached or resolved. | With the first answer, or after `singleton_timeout` (5 s). Retries are at most 200 ms apart until then. | [Waiting for a peer](crate::guide::operations#silent-seeds). With `min_nodes(1)`: ready and alone, with a warning that lists the seeds. |
 //! | Every seed that answers refuses it, for example for its secret, TLS, scope or `vnodes`. | At once. | Not ready and not serving until its first link. `until_ready` and `health()` give the refusals. |
@@ -203,6 +203,7 @@ mod deferral;
 mod dial;
 mod discovery;
 mod failing_names;
+mod former_peers;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
 #[cfg(feature = "conformance")]
@@ -239,6 +240,7 @@ use crate::types::{NodeId, Peer};
 use builder::{HostPort, Network, Settings};
 use dial::Dialer;
 use discovery::{Address, AddressBook, Endpoint};
+use former_peers::FormerPeers;
 use mesh::{Input, Mesh};
 use network::Listener;
 use preamble::Preamble;
@@ -395,7 +397,8 @@ impl Transport for TcpTransport {
 
     /// Binds the listen address, awaits [`TcpBuilder::on_start`], and returns when every known address has been tried
     /// once or [`DiscoveryOptions::settle_within`] has elapsed. If no seed has answered by then, discovery settles
-    /// later: with the first answer, or after [`Inbound::singleton_timeout`].
+    /// later: with the first answer, or after [`Inbound::singleton_timeout`]. A node
+    /// [without seeds](crate::guide::operations#a-node-without-seeds) first waits for its former peers.
     ///
     /// # Cancel safety
     /// If the future is dropped, the transport stops in the background. It can be started again once it has
@@ -511,6 +514,10 @@ fn launch(
         advertise: advertise.to_string(),
         instance: random()?,
     };
+    let has_any_port = matches!(&settings.network, Network::Tcp { listen, advertise: None } if listen.as_str().ends_with(":0"));
+    let known_address = if has_any_port { None } else { Some(&advertise) };
+    let former_peers =
+        FormerPeers::new(known_address, &settings.discovery, mesh.driver.inbound(), mesh.driver.now());
     let me = mesh.driver.me();
     let config = discovery::Config {
         me,
@@ -525,7 +532,7 @@ fn launch(
     book.set_retrying(!mesh.driver.inbound().singleton_timeout().is_zero());
     tokio::spawn(boxed(listener::listen(mesh.clone(), alive.clone(), ours.clone(), listener)));
     let dialer = Dialer { mesh: mesh.clone(), alive: alive.clone(), ours };
-    tokio::spawn(boxed(driver::run(mesh.clone(), io::TcpIo::new(dialer, book), alive)));
+    tokio::spawn(boxed(driver::run(mesh.clone(), io::TcpIo::new(dialer, book, former_peers), alive)));
     Ok(())
 }
 

@@ -55,3 +55,31 @@ async fn a_restarted_seed_takes_its_partitions_from_their_owners() {
     }
     assert_eq!(world.record.lock().overlaps, 0);
 }
+
+// Catches: a seed that serves an empty cache until it is dialled again.
+#[tokio::test(start_paused = true)]
+async fn a_restarted_seed_grants_no_lock_that_is_held() {
+    let grants = async |node: &Muster| {
+        let locks =
+            node.cache(CacheConfig::new("shop")).await.unwrap().keyvalue::<u32, u32>("locks").unwrap();
+        let mut granted = 0;
+        for key in 0..100 {
+            granted += u32::from(locks.put_if_absent(&key, &1).await.unwrap());
+        }
+        granted
+    };
+    let world = Seeded::default();
+    let mut seed = world.start("a").await;
+    assert_eq!(grants(&seed.0).await, 100, "a seed that stays alone serves");
+    let others = [world.start("b").await, world.start("c").await];
+    for (node, _) in &others {
+        assert_eq!(grants(node).await, 0);
+    }
+    for downtime in [0, 3, 40, 43] {
+        sleep(2 * SECOND).await;
+        seed.0.graceful_shutdown(LIMIT).await.unwrap();
+        sleep(downtime * SECOND).await;
+        seed = world.start("a").await;
+        assert_eq!(grants(&seed.0).await, 0, "after {downtime} s");
+    }
+}

@@ -213,3 +213,19 @@ async fn a_lost_name_is_reported_once_and_is_no_departure() {
     assert!(at_old.story().ends_with(&[taken, "up b".into()]), "{:?}", at_old.all());
     assert_eq!((at_old.count("problem"), at_old.count("left"), at_a.count("left")), (1, 0, 0));
 }
+
+// Catches: a backoff on loopback that outlasts the short wait of a node without seeds.
+#[tokio::test]
+async fn a_loopback_address_is_dialled_often_however_long_it_has_refused() {
+    let late = LateAddress::new();
+    let slow = WATCHDOG * 4;
+    let options = DiscoveryOptions {
+        redial_base: slow,
+        redial_cap: slow,
+        forget_after: slow,
+        ..DiscoveryOptions::default()
+    };
+    let at_b = tcp(tolerant_tcp("b").seed(late.address()).discovery(options));
+    let _b = scope(at_b.clone(), Config::default().min_nodes(1)).await;
+    eventually("ten dials have failed", || at_b.stats().failed_dials >= 10).await;
+}

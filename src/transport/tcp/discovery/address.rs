@@ -29,6 +29,10 @@ impl Address {
         }
     }
 
+    pub(crate) fn is_loopback(&self) -> bool {
+        self.socket().is_some_and(|address| address.ip().to_canonical().is_loopback())
+    }
+
     pub(super) fn is_text(&self) -> bool {
         matches!(self, Self::Text(_))
     }

@@ -9,7 +9,7 @@ use super::exchange::{Ignored, Message};
 use super::nodes::LinkUpdate;
 use super::probes::ProbeSchedule;
 use super::sources::Answer;
-use super::{Address, AddressBook, MAX_REPORTED, Outcome, Time, exchange, is_found};
+use super::{Address, AddressBook, LOOPBACK_REDIAL_CAP, MAX_REPORTED, Outcome, Time, exchange, is_found};
 use crate::types::{NodeId, Peer, VecSet};
 
 /// A node that answered a dial must link within this time, or its address is dialled again.
@@ -94,7 +94,8 @@ impl AddressBook {
         if !is_resuming {
             entry.failures = entry.failures.saturating_add(1);
         }
-        entry.due = self.now + self.redial.backoff(entry.failures).min(max_delay);
+        entry.due =
+            self.now + self.redial.dial_backoff(address, entry.answered, entry.failures).min(max_delay);
         entry.resume_due = self.now + self.redial.resume_wait();
     }
 
@@ -160,7 +161,8 @@ impl AddressBook {
         }
         let lasted =
             gone.linked_at.is_some_and(|since| self.now.saturating_sub(since) >= self.options.redial_cap);
-        for entry in self.entries.values_mut().filter(|entry| entry.node.as_ref() == Some(node)) {
+        for (address, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.node.as_ref() == Some(node))
+        {
             entry.answered = false;
             if lasted {
                 entry.failures = 0;
@@ -170,6 +172,9 @@ impl AddressBook {
                 // back off after a short-lived link, to avoid a tight reconnect loop
                 entry.failures = entry.failures.max(1);
                 entry.due = entry.due.max(self.now + self.redial.backoff(entry.failures));
+                if gone.linked_at.is_some() && address.is_loopback() {
+                    entry.due = entry.due.min(self.now + LOOPBACK_REDIAL_CAP);
+                }
                 entry.resume_due = self.now + self.redial.resume_wait();
             }
         }

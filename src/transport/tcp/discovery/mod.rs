@@ -88,6 +88,7 @@ pub(crate) use options::Endpoint;
 use outputs::Outputs;
 use probes::ProbeSchedule;
 use random::Random;
+pub(crate) use redial::LOOPBACK_REDIAL_CAP;
 use redial::Redial;
 use sources::Sources;
 

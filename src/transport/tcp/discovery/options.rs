@@ -24,7 +24,7 @@ pub struct DiscoveryOptions {
     /// The maximum delay between dials of one address. At least `redial_base`. Default: 5 s.
     ///
     /// Seeds are redialled indefinitely, so this is also about how long an isolated node takes to find the
-    /// cluster after the network recovers.
+    /// cluster after the network recovers. A loopback address that does not answer is dialled every 200 ms.
     #[serde(with = "input::duration")]
     pub redial_cap: Duration,
     /// The maximum time that a starting node waits for addresses that have not answered. Must not be zero.

@@ -4,10 +4,14 @@
 
 use std::time::Duration;
 
-use super::DiscoveryOptions;
 use super::random::Random;
+use super::{Address, DiscoveryOptions};
 use crate::runtime::timing::exponential;
 use crate::types::{NodeId, VecSet};
+
+/// The longest backoff after a loopback address has not answered. Such dials cost little, and a node without seeds waits
+/// for them when it starts.
+pub(crate) const LOOPBACK_REDIAL_CAP: Duration = Duration::from_millis(200);
 
 /// Chooses the waits. A node without a session is dialled with exponential backoff, and one whose session can still
 /// resume at a fixed short interval.
@@ -45,6 +49,12 @@ impl Redial {
     /// Draws the wait after `failures` consecutive failures. Zero counts as one.
     pub(super) fn backoff(&mut self, failures: u32) -> Duration {
         self.random.jitter(exponential(self.base, self.cap, failures.max(1)))
+    }
+
+    /// Draws the wait before `address` is dialled again. `has_answered` is true if a node was there at the last dial.
+    pub(super) fn dial_backoff(&mut self, address: &Address, has_answered: bool, failures: u32) -> Duration {
+        let wait = self.backoff(failures);
+        if address.is_loopback() && !has_answered { wait.min(LOOPBACK_REDIAL_CAP) } else { wait }
     }
 
     /// Draws a wait below `redial_base`, so that nodes which react to the same event do not all dial at once.

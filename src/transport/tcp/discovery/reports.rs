@@ -166,10 +166,10 @@ impl AddressBook {
         if self.nodes.is_linked_or_pending(node) || self.alive.contains_key(node) {
             return;
         }
-        let is_unreported = |entry: &&mut Entry| entry.node.as_ref() == Some(node) && entry.reports == 0;
-        for entry in self.entries.values_mut().filter(is_unreported) {
+        let is_unreported = |entry: &Entry| entry.node.as_ref() == Some(node) && entry.reports == 0;
+        for (address, entry) in self.entries.iter_mut().filter(|(_, entry)| is_unreported(entry)) {
             entry.failures = entry.failures.max(16);
-            entry.due = entry.due.max(self.now + self.redial.backoff(entry.failures));
+            entry.due = entry.due.max(self.now + self.redial.dial_backoff(address, false, entry.failures));
         }
     }
 }
