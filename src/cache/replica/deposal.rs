@@ -4,12 +4,16 @@
 //! lease. The successor commits nothing until they have all adopted its config, so they tell the primary first:
 //!
 //! ```text
-//!   successor ── NewConfig ──▶ witness ── Known, Inquire ──▶ deposed primary, which stops serving
-//!             ◀── Position ───         ◀────── Refuse ─────
+//!   successor              witness                deposed primary
+//!       ──── NewConfig ───▶    ──── Inquire ─────────▶
+//!                              ◀─── Refuse ──────────   names itself as the primary
+//!                              ──── Known, Inquire ──▶  stops serving
+//!       ◀─── Position ─────    ◀─── Refuse ──────────   names another
 //! ```
 //!
-//! The inquiry is for epoch 0, which every node refuses with its newest config. A witness that does not reach the
-//! deposed primary need not wait, because it renews no lease either.
+//! The inquiries are for epoch 0, which every node refuses with its newest config. Only a node that names itself is told
+//! of the config: it may react with a takeover of its own, so telling it of each later one would fence them all in turn.
+//! A witness that does not reach the deposed primary need not wait, because it renews no lease either.
 
 use super::follower::NewConfigArgs;
 use super::message::ReplicaMessage;
@@ -18,14 +22,17 @@ use crate::cache::version::Epoch;
 use crate::transport::Lane;
 use crate::types::{Peer, VecSet};
 
+/// The epoch counter of an inquiry that only asks for the newest config.
+pub(super) const PROBE_COUNTER: u64 = 0;
+
 /// A config that this node has yet to adopt.
 #[derive(Debug)]
 pub(super) struct Deposal {
     args: NewConfigArgs,
-    /// The former owners that have not shown that they know the config.
-    unaware: VecSet<Peer>,
-    /// Those that have been told on their current links.
-    told: VecSet<Peer>,
+    /// The former owners that may still be serving.
+    doubtful: VecSet<Peer>,
+    /// Those that have an open inquiry on their current links.
+    asked: VecSet<Peer>,
 }
 
 impl Deposal {
@@ -35,22 +42,7 @@ impl Deposal {
 
     /// Notes that the messages on the link to `peer` may have been lost.
     pub(super) fn forget_peer(&mut self, peer: &Peer) {
-        self.told.remove(peer);
-    }
-
-    /// Notes whether a message shows that its sender knows the config. A former owner that has learned of it may begin
-    /// an inquiry before it answers. The config must then be adopted first, or each new one would be fenced in turn.
-    pub(super) fn handle_message(&mut self, from: &Peer, message: &ReplicaMessage) {
-        let newest = if let ReplicaMessage::Refuse { config, .. } = message {
-            config.as_ref().map(|config| &config.epoch)
-        } else if let ReplicaMessage::Inquire { known, .. } = message {
-            known.as_ref()
-        } else {
-            None
-        };
-        if newest >= Some(&self.args.config.epoch) {
-            self.unaware.remove(from);
-        }
+        self.asked.remove(peer);
     }
 }
 
@@ -61,19 +53,34 @@ impl Replica {
         let config = &args.config;
         let is_takeover = !args.effective && self.promised.as_ref() == Some(&config.epoch);
         let is_deposed = |owner: &&Peer| !config.owners.contains(owner) && *owner != ctx.me;
-        let unaware: VecSet<Peer> = config.before.iter().flatten().filter(is_deposed).cloned().collect();
-        if is_takeover && ctx.config.needs_majority() && !unaware.is_empty() && args.is_sound(from) {
-            self.deposal = Some(Box::new(Deposal { args, unaware, told: VecSet::new() }));
+        let doubtful: VecSet<Peer> = config.before.iter().flatten().filter(is_deposed).cloned().collect();
+        if is_takeover && ctx.config.needs_majority() && !doubtful.is_empty() && args.is_sound(from) {
+            self.deposal = Some(Box::new(Deposal { args, doubtful, asked: VecSet::new() }));
         } else {
             self.on_new_config(from, args, ctx);
         }
     }
 
-    /// Tells the deposed owners of the waiting config, and adopts it once all that this node reaches know it.
+    /// Handles the answer of a former owner, which has the epoch of its newest config.
+    pub(super) fn on_deposal_answer(&mut self, from: &Peer, newest: Option<&Epoch>) {
+        let Some(deposal) = &mut self.deposal else { return };
+        if !deposal.asked.remove(from) {
+            return;
+        }
+        let config = &deposal.args.config;
+        if newest.is_some_and(|epoch| epoch.primary == *from && *epoch < config.epoch) {
+            let message = ReplicaMessage::Known { config: config.clone(), effective: false };
+            self.send(from, Lane::Control, message);
+        } else {
+            deposal.doubtful.remove(from);
+        }
+    }
+
+    /// Asks the former owners that this node reaches, and adopts the waiting config once none of them serves.
     pub(super) fn advance_deposal(&mut self, ctx: Context<'_>) {
         let Some(mut deposal) = self.deposal.take() else { return };
         let awaited: Vec<Peer> =
-            deposal.unaware.iter().filter(|owner| ctx.members.can_reach(owner)).cloned().collect();
+            deposal.doubtful.iter().filter(|owner| ctx.members.can_reach(owner)).cloned().collect();
         if awaited.is_empty() {
             let successor = deposal.successor().clone();
             let before = self.config().map(|config| config.epoch.counter);
@@ -81,10 +88,8 @@ impl Replica {
             return self.follow_strides(before, Some(&successor), ctx);
         }
         for owner in &awaited {
-            if deposal.told.insert(owner.clone()) {
-                let config = deposal.args.config.clone();
-                let attempt = Epoch::new(0, ctx.me.clone());
-                self.send(owner, Lane::Control, ReplicaMessage::Known { config, effective: false });
+            if deposal.asked.insert(owner.clone()) {
+                let attempt = Epoch::new(PROBE_COUNTER, ctx.me.clone());
                 self.send(owner, Lane::Control, ReplicaMessage::Inquire { attempt, known: None });
             }
         }

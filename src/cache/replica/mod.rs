@@ -396,10 +396,6 @@ impl Replica {
             }
             M::Ack { epoch, end, whole } => self.on_ack(from, &epoch, end, whole, ctx),
             other => {
-                if let Some(deposal) = &mut self.deposal {
-                    deposal.handle_message(from, &other);
-                    self.advance_deposal(ctx);
-                }
                 let before = self.config().map(|config| config.epoch.counter);
                 self.handle_control_message(from, other, ctx);
                 self.follow_strides(before, Some(from), ctx);
@@ -420,6 +416,9 @@ impl Replica {
             M::Append { .. } | M::Ack { .. } => {}
             M::Inquire { attempt, known } => self.on_inquire(from, attempt, known, ctx),
             M::Promise { attempt, report } => self.on_promise(from, &attempt, report),
+            M::Refuse { attempt, config, .. } if attempt.counter == deposal::PROBE_COUNTER => {
+                self.on_deposal_answer(from, config.as_ref().map(|config| &config.epoch));
+            }
             M::Refuse { attempt, promised, config, effective } => {
                 self.on_refuse(from, &attempt, promised, config, effective, ctx);
             }

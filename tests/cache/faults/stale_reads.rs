@@ -207,6 +207,25 @@ async fn the_primary_behind_one_broken_link_returns_no_overwritten_session() {
     }
 }
 
+// Catches: a deposed primary that hears of each takeover in time to fence it.
+#[tokio::test(start_paused = true)]
+async fn a_slow_witness_of_one_broken_link_leaves_no_partition_without_an_owner() {
+    let world = World::new(["a", "b", "c", "d", "e"], LinkConfig::default()).await;
+    for (from, to, millis) in [("a", "d", 37), ("b", "c", 86), ("d", "a", 97), ("d", "b", 44), ("e", "c", 79)]
+    {
+        world.network.delay(from, to, millis * MILLISECOND..(millis + 5) * MILLISECOND);
+    }
+    world.network.cut_one_way("b", "e");
+    world.network.cut_one_way("e", "b");
+    join_all((0..1000).map(|number| world.all[0].put(record![session(number), "valid"]))).await;
+    sleep(10 * SECOND).await;
+    for _ in 0..10 {
+        let reads = join_all((0..1000).map(|number| world.all[0].get_key(session(number)))).await;
+        assert_eq!(reads.iter().filter(|read| read.is_err()).count(), 0);
+        sleep(SECOND).await;
+    }
+}
+
 // Catches: a lease from one fixed peer or from the other owner, and one that a change of the view ends.
 #[tokio::test(start_paused = true)]
 async fn one_crash_in_three_delays_no_other_read() {
