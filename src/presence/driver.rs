@@ -79,8 +79,13 @@ impl State {
         let lacks_link = |session: &Arc<Session>| {
             session.capabilities().has_presence() && self.senders.get(&link_id(&session.peer)).is_none()
         };
-        let is_minority =
-            driver.is_minority() || (self.node.is_minority() && driver.sessions().iter().any(lacks_link));
+        // The view drops a peer a round trip after its link. Until then, the side is not known.
+        let me = driver.node.me();
+        let is_lost = |peer: &Peer| peer != me && driver.session(peer).is_none();
+        let has_old_view = driver.node.published().view.peers().any(is_lost);
+        let is_minority = has_old_view
+            || driver.is_minority()
+            || (self.node.is_minority() && driver.sessions().iter().any(lacks_link));
         self.node.handle_side(is_minority);
     }
 }

@@ -142,6 +142,31 @@ async fn a_minority_reports_nothing_and_catches_up_at_the_heal() {
     assert!(!events.values().any(|signs| signs.contains('-')), "{events:?}");
 }
 
+// Catches: a count in the round trip between the loss of the links and the view without them.
+#[tokio::test(start_paused = true)]
+async fn a_minority_of_two_reports_nothing_although_they_are_cut_off_in_turn() {
+    let millis = Duration::from_millis;
+    for gap in [5, 100, 1000] {
+        let network = Network::with_seed(1);
+        network.rule("*", "*", muster_router::transport::memory::Fault::Delay(millis(1)..millis(2)));
+        let nodes = cluster(&network, ["a", "b", "c", "d", "e"]).await;
+        let mut streams = listen(&nodes.each_ref()).await;
+        let mut users = Vec::new();
+        for room in 0..100 {
+            users.push(nodes[room % 3].track(room.to_string(), "ada", "").await.unwrap());
+        }
+        assert_eq!(events(&mut streams, MOMENT).await.len(), 100);
+        let cut_off = async {
+            for far in ["d", "e"] {
+                ["a", "b", "c"].iter().for_each(|near| network.cut(near, far));
+                advance_time(millis(gap)).await;
+            }
+        };
+        let ((), events) = tokio::join!(cut_off, events(&mut streams[3..], DETECTION * 2));
+        assert!(!events.values().any(|signs| signs.contains('-')), "after {gap} ms: {events:?}");
+    }
+}
+
 // Catches: a stream that only a new link wakes.
 #[tokio::test(start_paused = true)]
 async fn a_minority_catches_up_when_it_accepts_the_loss() {
