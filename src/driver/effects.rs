@@ -138,8 +138,9 @@ impl Driver {
             lagged.into_iter().chain(events.into_iter().map(Event::from))
         });
         for (peer, missing) in partitioned {
-            self.readiness.handle_missing_link();
-            tracing::warn!(%peer, %missing, "a node in a peer's view is unreachable; flooding broadcasts");
+            self.readiness.handle_missing_link(&missing);
+            self.majority.refresh_soon();
+            tracing::warn!(%peer, missing = %missing.node, "a node in a peer's view is unreachable; flooding broadcasts");
         }
     }
 }

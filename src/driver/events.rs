@@ -92,7 +92,7 @@ impl From<NodeEvent> for Event {
             NodeEvent::Occupied(group) => Event::Occupied(group),
             NodeEvent::Vacant(group) => Event::Vacant(group),
             NodeEvent::Superseded { by } => Event::Superseded { by },
-            NodeEvent::Partitioned { peer, missing } => Event::Partitioned { peer, missing },
+            NodeEvent::Partitioned { peer, missing } => Event::Partitioned { peer, missing: missing.node },
         }
     }
 }

@@ -291,6 +291,11 @@ impl Majority {
         self.update(driver, |_| {});
     }
 
+    /// Makes the next timer tick call [`Majority::refresh`].
+    pub(super) fn refresh_soon(&self) {
+        self.is_unreported.store(true, Ordering::Release);
+    }
+
     /// Notes that `peer` has shut down in order.
     pub(super) fn handle_goodbye(&self, driver: &Driver, peer: &Peer) {
         self.update(driver, |stable| stable.handle_goodbye(peer, driver.now()));
@@ -327,8 +332,12 @@ impl Majority {
         // The nodes disagree for as long as one of them reaches an absent peer.
         let may_run = |peer: &&Peer| is_lost || (!stable.is_agreed() && driver.gaps.has_vanished(peer));
         let absent: Vec<Peer> = stable.absent().map(|(peer, _)| peer).filter(may_run).cloned().collect();
-        self.cut_off.store(!absent.is_empty(), Ordering::Release);
-        driver.gaps.handle_minority(absent.clone());
+        // A peer may also reach a node that this one has given up, or has never met.
+        let mut running = driver.readiness.unreached();
+        running.retain(|peer| stable.in_view(&peer.node).is_none() && !has_ended(peer));
+        running.extend(absent.iter().cloned());
+        self.cut_off.store(!running.is_empty(), Ordering::Release);
+        driver.gaps.handle_minority(running.into_iter().collect());
 
         let was_lost = self.lost.swap(is_lost, Ordering::AcqRel);
         let mut change = None;

@@ -20,12 +20,14 @@ use crate::delivery::ClosedReason;
 use crate::node::{Published, Status};
 use crate::runtime::sync::Mutex;
 use crate::transport::Problem;
-use crate::types::{NodeId, Peer};
+use crate::types::{NodeId, Peer, VecSet};
 use crate::view::{Standing, View, ViewHash};
 
 /// The heartbeat intervals after which a disagreement about the view counts as lasting. Peers that disagree send their
 /// views after two.
 const DISPUTE_HEARTBEATS: u32 = 4;
+/// The most nodes that are remembered as running behind a broken link.
+const MAX_UNREACHED: usize = 1024;
 
 /// A reason why a node is not ready, or why a check of [`Health`](crate::Health) fails.
 ///
@@ -257,8 +259,8 @@ struct State {
     /// The number of nodes in the latest view.
     nodes: usize,
     dispute: Option<Dispute>,
-    /// True if a peer has named a node that this one does not reach, since the nodes last agreed on a view.
-    lacks_link: bool,
+    /// The nodes that peers have named and this one did not reach, since the nodes last agreed on a view.
+    unreached: VecSet<Peer>,
     /// True while a lasting disagreement between other nodes keeps this one from being `Ready`. See
     /// [`ReadinessGate::is_past_waiting`].
     past_waiting: bool,
@@ -383,8 +385,17 @@ impl ReadinessGate {
     }
 
     /// Notes that a peer's view has a node that this one does not reach.
-    pub(super) fn handle_missing_link(&self) {
-        self.state.lock().lacks_link = true;
+    pub(super) fn handle_missing_link(&self, missing: &Peer) {
+        let mut state = self.state.lock();
+        state.unreached.retain(|peer| peer.node != missing.node);
+        if state.unreached.len() < MAX_UNREACHED {
+            state.unreached.insert(missing.clone());
+        }
+    }
+
+    /// Returns the nodes that were running behind a broken link, while the nodes still disagree about the view.
+    pub(super) fn unreached(&self) -> VecSet<Peer> {
+        self.state.lock().unreached.clone()
     }
 
     /// Notes that another incarnation has taken over this node's name. The first one is kept.
@@ -403,7 +414,7 @@ impl ReadinessGate {
         }
         let mut state = self.state.lock();
         state.dispute = None;
-        state.lacks_link = false;
+        state.unreached.clear();
         state.past_waiting = false;
         let discovered = (published.settled && !state.may_start_alone) || !state.expects_discovery;
         let has_nodes = !state.awaits_peer && published.view.len() >= self.min_nodes.unwrap_or(1);
@@ -437,7 +448,7 @@ impl ReadinessGate {
         state.dispute = Some(dispute);
         let has_lasted = now >= dispute.since + self.heartbeat_interval * DISPUTE_HEARTBEATS;
         let has_nodes = state.started || published.view.len() >= self.min_nodes.unwrap_or(1);
-        let past_waiting = has_lasted && has_nodes && !state.lacks_link && state.problem.is_none();
+        let past_waiting = has_lasted && has_nodes && state.unreached.is_empty() && state.problem.is_none();
         state.started |= past_waiting;
         let was_past_waiting = std::mem::replace(&mut state.past_waiting, past_waiting);
         past_waiting != was_past_waiting

@@ -467,7 +467,7 @@ impl Coordinator {
             match self.peers.get_mut(&peer.node) {
                 None => step
                     .effects
-                    .event(NodeEvent::Partitioned { peer: from.node.clone(), missing: peer.node.clone() }),
+                    .event(NodeEvent::Partitioned { peer: from.node.clone(), missing: peer.clone() }),
                 Some(record) if record.peer.incarnation < peer.incarnation => {
                     record.superseded_by = Some(peer.clone());
                     step.transmit(&record.peer);

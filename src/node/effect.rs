@@ -101,7 +101,7 @@ pub enum NodeEvent {
         /// The peer that reported its view.
         peer: NodeId,
         /// The node that is unreachable from here.
-        missing: NodeId,
+        missing: Peer,
     },
 }
 

@@ -65,6 +65,28 @@ async fn a_silent_node_is_missing_until_the_majority_presumes_it_dead() {
     assert_missing(&c, &[]).await;
 }
 
+// Catches: a complete result although a node that was presumed dead, or was never met, runs behind a broken link
+#[tokio::test(start_paused = true)]
+async fn a_node_that_only_the_peers_reach_is_missing() {
+    let network = Network::new();
+    let ([a, _b, _c], _members) = three(&network).await;
+    network.cut("a", "c");
+    network.cut("b", "c");
+    sleep(MINUTE).await;
+    network.heal("b", "c");
+    network.cut("c", "d");
+    let d = crate::support::start(&network, "d").await;
+    sleep(20 * SECOND).await;
+    for node in [&a, &d] {
+        assert_eq!(node.remove_members("user", "room").await.unwrap().missing, [node_id("c")]);
+    }
+    assert_missing(&a, &["c"]).await;
+    network.crash("c");
+    sleep(MINUTE).await;
+    assert_missing(&a, &[]).await;
+    assert_missing(&d, &[]).await;
+}
+
 // Catches: a list that names a crashed node; a minority that takes refusals for deaths
 #[tokio::test(start_paused = true)]
 async fn a_node_that_refuses_dials_is_missing_only_outside_the_majority() {
