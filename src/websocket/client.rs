@@ -19,7 +19,7 @@ use crate::muster::{BroadcastOptions, Receipt};
 use crate::runtime::coop;
 use crate::types::{Group, MemberId};
 
-/// The most bytes of an error's text that a client gets. A parser's error can repeat the whole message.
+/// The most bytes of a refusal's text that a client gets.
 const MAX_ERROR_LEN: usize = 300;
 
 /// One connected client, as its handler gets it from [`Sockets::accept`](super::Sockets::accept).
@@ -45,6 +45,10 @@ impl Client {
     ///
     /// Returns `None` once the client has gone or the server is stopping, and the earlier messages have been received.
     ///
+    /// A message that has waited for a minute, for the handler or in a paused process, is dropped with all later ones,
+    /// and the client is closed with code 1013. It may have repeated the message on another node, and a history
+    /// remembers its key for only two minutes.
+    ///
     /// # Cancel safety
     /// This method is cancel safe: if the future is dropped before it completes, no message is lost.
     pub async fn recv(&mut self) -> Option<Incoming> {
@@ -54,7 +58,8 @@ impl Client {
     /// Receives like [`Client::recv`], and decodes the message as JSON. [`Request`](super::Request) is the type of the
     /// default format.
     ///
-    /// A message that cannot be decoded is skipped, and the client gets an [`Event::Error`] with the cause.
+    /// A message that cannot be decoded is skipped, and the client gets an [`Event::Error`] with the text
+    /// `invalid message`. The cause can name your types, so it goes to the log, up to ten times a minute.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
@@ -68,8 +73,9 @@ impl Client {
                 Ok(message) => return Some(Incoming::Message(message)),
                 Err(error) => {
                     let key = request::key_of(frame.as_bytes());
-                    let message = format!("invalid message: {error}");
-                    let message = prefix(&message, MAX_ERROR_LEN);
+                    let layer = &self.0.0.layer;
+                    layer.errors.record_invalid_message(self.id(), &error, layer.now());
+                    let message = "invalid message";
                     self.0.0.notify(Event::Error { key: key.as_deref(), message, is_retryable: false });
                 }
             }
@@ -349,10 +355,12 @@ impl ClientHandle {
 
     /// Tells the client the result of its request with this `key`: [`Event::Confirmation`] or [`Event::Error`].
     ///
-    /// An empty key gets no confirmation, but an error. The client gets the error's text, so pass no error that is
-    /// secret. It is told to retry after a [retryable](ClientError::is_retryable) `ClientError`, and after a cache
-    /// call that has had no effect and may succeed later. If the client has gone, this does nothing, so that the handler
-    /// goes on with its remaining messages.
+    /// An empty key gets no confirmation, but an error. The client gets the text of a [`Refusal`](super::Refusal). For
+    /// any other error it gets `internal error`, and the error is [logged](HandlerError).
+    ///
+    /// The client is told to retry after a [retryable](ClientError::is_retryable) `ClientError`, and after a cache call
+    /// that has had no effect and may succeed later. If it has gone, nothing is sent, and the handler can go on with its
+    /// remaining messages.
     ///
     /// # Cancel safety
     /// The same as [`ClientHandle::send`].
@@ -364,8 +372,8 @@ impl ClientHandle {
             (Ok(()), Some(key)) => encoder.event(Event::Confirmation { key }),
             (Err(error), key) => {
                 let is_retryable = is_retryable(&error);
-                let message = error.to_string();
-                encoder.event(Event::Error { key, message: prefix(&message, MAX_ERROR_LEN), is_retryable })
+                let message = self.0.disclose("a client's request has failed", &error);
+                encoder.event(Event::Error { key, message: prefix(message, MAX_ERROR_LEN), is_retryable })
             }
         };
         let _closed = self.send_encoded(&encoding).await;
@@ -406,6 +414,13 @@ impl ClientHandle {
     pub async fn closed(&self) -> u16 {
         let (_, code) = self.0.until(|state, _| state.end()).await;
         code
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        // A handle can outlive the client, and would keep the unread messages in the node's memory.
+        self.0.0.update(|state, _| state.handle_receiver_drop());
     }
 }
 

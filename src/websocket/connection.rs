@@ -10,11 +10,12 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use tokio::sync::Notify;
 
+use super::error::INTERNAL_ERROR;
 use super::guards::Guards;
 use super::layer::Layer;
 use super::state::{Account, Batch, ClientState, Close, Encoding, Limits, Listed, Turn};
 use super::stream::{SharedStream, Stream};
-use super::{ClientError, Event, Incoming};
+use super::{ClientError, Event, HandlerError, Incoming, Refusal};
 use crate::delivery::{Gap, GapCause, Message, Offer};
 use crate::driver::member::SocketMember;
 use crate::driver::random_seed;
@@ -46,7 +47,8 @@ struct Locked {
 
 impl Connection {
     pub(super) fn new(layer: Arc<Layer>, stream: Stream) -> Arc<Self> {
-        let state = State::new(layer.now(), &layer.options, random_seed());
+        let state =
+            State::new(layer.now(), &layer.options, layer.metrics.input_memory.clone(), random_seed());
         Arc::new_cyclic(|this| Self {
             id: layer.muster.new_member(),
             layer,
@@ -80,6 +82,9 @@ impl Connection {
         let limits = Limits { options: &self.layer.options, node_bytes: memory.used() };
         let mut locked = self.locked.lock();
         let result = change(&mut locked, limits);
+        if limits.is_overdrawn() {
+            locked.state.handle_overdraft();
+        }
         let heap_bytes = locked.state.heap_bytes();
         memory.resize(std::mem::replace(&mut locked.counted_bytes, heap_bytes), heap_bytes);
         let wakes = locked.state.take_wakes();
@@ -115,8 +120,9 @@ impl Connection {
 
     pub(super) fn poll_incoming(&self, context: &Context<'_>) -> Poll<Option<Incoming>> {
         let mut waker = Some(context.waker().clone());
+        let now = self.layer.now();
         let incoming = self.update_locked(None, |locked, limits| {
-            let incoming = locked.state.poll_incoming(limits.options);
+            let incoming = locked.state.poll_incoming(now, limits.options);
             if incoming.is_none() {
                 std::mem::swap(&mut locked.receiver, &mut waker);
             }
@@ -159,6 +165,15 @@ impl Connection {
         let encoding = self.layer.encoder.event(event);
         let now = self.layer.now();
         self.update(|state, limits| state.push_notice(&encoding, now, limits));
+    }
+
+    /// Returns the text that the client gets for `error`. Logs the error with `message`, unless it is a refusal.
+    pub(super) fn disclose<'a>(&self, message: &str, error: &'a HandlerError) -> &'a str {
+        if let Some(refusal) = error.downcast_ref::<Refusal>() {
+            return refusal.text();
+        }
+        self.layer.errors.record(message, &self.id, error, self.layer.now());
+        INTERNAL_ERROR
     }
 
     pub(super) fn send_heartbeat(&self) {

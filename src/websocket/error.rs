@@ -7,8 +7,49 @@ use crate::history::HistoryError;
 use crate::presence::PresenceError;
 use crate::types::Group;
 
-/// The error of a handler, or of one request. `?` converts any error to it, and `"text".into()` makes one.
+/// The text that a client gets for every error but a [`Refusal`].
+pub(super) const INTERNAL_ERROR: &str = "internal error";
+
+/// The error of a handler, or of one request. `?` converts any error to it.
+///
+/// Only a [`Refusal`] carries words to the client. For any other error, the client gets `internal error` and the log
+/// gets a warning. A node logs up to ten of your errors a minute, and as many [`ClientError`]s; the field `skipped`
+/// counts the rest.
 pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
+
+/// An error whose text is meant for the client. It is not logged.
+///
+/// Pass it to [`reply`](super::ClientHandle::reply), or return it from the handler to make it the reason of the close.
+/// It must be the [`HandlerError`] itself: inside another error, it stays as secret as that one.
+///
+/// # Examples
+/// ```
+/// use muster_router::websocket::{HandlerError, Refusal};
+///
+/// fn check_length(text: &str) -> Result<(), HandlerError> {
+///     if text.len() > 500 {
+///         return Err(Refusal::new("the message is too long").into());
+///     }
+///     Ok(())
+/// }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct Refusal {
+    text: String,
+}
+
+impl Refusal {
+    /// Creates a refusal. A reply has the first 300 bytes of `text`, and a close frame the first 123.
+    pub fn new(text: impl Into<String>) -> Self {
+        Self { text: text.into() }
+    }
+
+    /// Returns the text for the client.
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+}
 
 /// The error returned by the methods of [`ClientHandle`](super::ClientHandle).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

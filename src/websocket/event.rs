@@ -160,7 +160,7 @@ pub enum Event<'a> {
     Error {
         /// The key of the request, if it has one.
         key: Option<&'a str>,
-        /// The cause.
+        /// The text of a [`Refusal`](super::Refusal), or else `internal error` or `invalid message`.
         message: &'a str,
         /// True if the client should repeat the request under the same key.
         is_retryable: bool,

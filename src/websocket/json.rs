@@ -20,8 +20,9 @@
 //! | `error` | `key` (`null` if unknown), `error`, `retry` | It has failed. If `retry` is true, repeat it under the same key. |
 //!
 //! A *payload* is one of three fields: `text` if it is UTF-8, and otherwise `base64`. With [`embed`], a payload that is
-//! JSON is the value of `data`. A presence entry has `id`, `key`, and its metadata as a payload. In names and headers,
-//! U+FFFD replaces bytes that are not UTF-8.
+//! JSON is the value of `data`. A presence entry has an opaque `id`, `key`, and its metadata as a payload. In names and
+//! headers, U+FFFD replaces bytes that are not UTF-8. An `error` is the text of a [`Refusal`](super::Refusal), or else
+//! `internal error` or `invalid message`.
 //!
 //! **The last `position` that a client has received for a room is safe to resume from**, on any node. A confirmation
 //! carries none, because earlier messages of other senders may still be on their way. The sender receives its own
@@ -50,7 +51,7 @@
 //! | 1003, 4000 to 4999 | free for [`close`](super::ClientHandle::close) | no |
 //! | 1011 | The handler has failed or panicked. | yes |
 //! | 1012 | The server is stopping, or was cut off and may have missed a removal. | yes |
-//! | 1013 | The server is full, is not ready or lacks the majority for a history, the client is silent or slow, or its handler does not receive. | yes |
+//! | 1013 | The server is full, is not ready or lacks the majority for a history, the client is silent or slow, or its messages have waited for too long. | yes |
 //! | 3000 to 3999 | free for `close` | yes |
 //! | any other, or no close frame | The network or a proxy has ended the connection. | yes |
 
@@ -61,6 +62,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde_json::value::RawValue;
+#[cfg(feature = "presence")]
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Event, Frame};
 use crate::delivery::Message;
@@ -214,7 +217,7 @@ fn to_frame(event: Event<'_>, to_payload: ToPayload) -> Option<Frame> {
         Event::PresenceDiff { group, joined, left } => Object::PresenceDiff {
             room: name(group),
             joined: entry_objects(joined, to_payload),
-            left: left.iter().map(|entry| entry.id().to_string()).collect(),
+            left: left.iter().map(opaque_id).collect(),
         },
         #[cfg(feature = "presence")]
         Event::PresenceCount { group, keys, entries } => {
@@ -244,15 +247,17 @@ fn headers(message: &Message) -> BTreeMap<&str, Cow<'_, str>> {
     headers
 }
 
+/// An entry's own id has the name of its node.
+#[cfg(feature = "presence")]
+fn opaque_id(entry: &Entry) -> String {
+    format!("{:032x}", xxh3_128(entry.id().to_string().as_bytes()))
+}
+
 #[cfg(feature = "presence")]
 fn entry_objects(entries: &[Entry], to_payload: ToPayload) -> Vec<EntryObject<'_>> {
     let mut objects = Vec::with_capacity(entries.len());
     for entry in entries {
-        objects.push(EntryObject {
-            id: entry.id().to_string(),
-            key: entry.key(),
-            meta: to_payload(entry.meta()),
-        });
+        objects.push(EntryObject { id: opaque_id(entry), key: entry.key(), meta: to_payload(entry.meta()) });
     }
     objects
 }

@@ -8,6 +8,7 @@ use tokio::task::JoinSet;
 use super::SocketOptions;
 use super::admission::{Admission, Stage};
 use super::encoder::Encoder;
+use super::error_log::ErrorLog;
 use super::extension::Layers;
 use super::metrics::{Metrics, Totals};
 use super::state::Close;
@@ -21,6 +22,7 @@ pub(super) struct Layer {
     pub(super) options: SocketOptions,
     pub(super) encoder: Encoder,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) errors: ErrorLog,
     pub(super) admission: Admission,
     #[cfg(feature = "history")]
     pub(super) dispatchers: super::history::Dispatchers,
@@ -49,6 +51,7 @@ impl Layer {
                 encoder: Encoder::new(options.encode.clone(), metrics.memory.clone(), driver.clone()),
                 options,
                 metrics,
+                errors: ErrorLog::default(),
                 admission: Admission::default(),
                 #[cfg(feature = "history")]
                 dispatchers: Default::default(),

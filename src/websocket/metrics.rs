@@ -29,6 +29,7 @@ impl Totals {
 #[derive(Default)]
 pub(crate) struct Metrics {
     pub(super) memory: Arc<Memory>,
+    pub(super) input_memory: Arc<Memory>,
     clients: AtomicU64,
     refused: AtomicU64,
     closed: [AtomicU64; Cause::LABELS.len()],

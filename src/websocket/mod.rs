@@ -42,6 +42,8 @@
 //! The handler owns it. A client joins, publishes or tracks nothing unless the handler makes that call. A page of
 //! another origin is refused unless you [allow it](SocketOptions::allow_origin).
 //!
+//! To tell a client why it may not do something, use a [`Refusal`]. The text of any other error goes only to the log.
+//!
 //! # Formats
 //!
 //! By default, each [`Event`] is a [JSON object](json), which [`BROWSER_MODULE`] understands. An
@@ -68,15 +70,17 @@
 //! | event | effect |
 //! |---|---|
 //! | The client's network vanishes. | It answers no ping, and is closed 30 to 45 s later. Any byte from it counts as an answer, and so does the progress of a blocked write. Its data has further pings, so that a slow client answers as it reads. |
-//! | Its socket takes no byte for 45 s. | It is disconnected. |
+//! | For 45 s, its full socket takes no byte and it answers no ping. | It is disconnected. |
 //! | The handler leaves 64 KiB of messages unread. | Reading pauses, and so does the wait for an answer, which may be behind the other messages. The client is closed if the handler then takes no message for a minute. |
-//! | [`remove_members`](crate::Muster::remove_members) | It leaves that group at once, however far behind it is. The group's queued frames are discarded, except one that is half written. The client and its handler are told, and its later sends to the group fail. |
+//! | A message has waited for a minute, for the handler or in a paused process. | The handler does not receive it or any later one. The client is closed with a code that makes it reconnect. |
+//! | [`remove_members`](crate::Muster::remove_members) | It leaves that group at once, however far behind it is. The group's queued frames are discarded, except those of a write that has begun. The client and its handler are told, and its later sends to the group fail. |
 //! | [`close_members`](crate::Muster::close_members) | The same for all its groups, and it is closed. Its unread messages are discarded. |
 //! | The node learns that it was [presumed dead](crate::guide::rooms#removing-a-user), and may have missed a removal. | It is closed with a code that makes it reconnect, before it receives anything more. Its next handler authorizes it again. |
 //! | The node has refused the calls of a history for 10 s, for lack of a [majority](crate::guide::failures#the-majority). | If it follows that history or tries to, it is closed with a code that makes it reconnect, so that it can resume on another node. The node keeps passing `serving`. |
 //! | [`Sockets::stop`], or the scope stops | It is closed with a code that makes it reconnect. |
 //!
-//! A closed client leaves its groups and presence at once. [`json`](json#close-codes) lists the close codes.
+//! A closed client leaves presence at once. It stays a member of its groups until its handler has finished with its
+//! messages, for a minute at most, so that a removal still stops them. [`json`](json#close-codes) lists the close codes.
 
 // `sockets` admits a client (`admission`, `upgrade`) and starts its `task`, which reads the stream and polls the
 // handler. `state` makes all decisions about one client, and `connection` holds that state under a lock. The router's
@@ -87,13 +91,14 @@
 //    into presence)
 // 2. `Connection::locked`
 // 3. `Requests::pending`, `Writer::list`, `Admission::clients`, `Reader::slot`, `Refusals::refusing`, the table
-//    of `Hubs`
+//    of `Hubs`, the quotas of `ErrorLog`
 mod admission;
 mod client;
 mod connection;
 mod encoder;
 mod entering;
 mod error;
+mod error_log;
 mod event;
 pub(crate) mod extension;
 #[cfg(feature = "testing")]
@@ -108,6 +113,7 @@ mod layer;
 pub(crate) mod metrics;
 mod options;
 mod origins;
+mod parting;
 #[cfg(feature = "presence")]
 mod presence;
 mod probes;
@@ -125,7 +131,7 @@ mod upgrade;
 mod writer;
 
 pub use client::{Client, ClientHandle};
-pub use error::{ClientError, HandlerError, StopTimeout};
+pub use error::{ClientError, HandlerError, Refusal, StopTimeout};
 pub use event::{Event, Frame, Incoming};
 pub use options::SocketOptions;
 pub use request::{Action, Request};

@@ -34,6 +34,7 @@ pub struct SocketOptions {
     pub(super) max_groups: usize,
     pub(super) max_message_bytes: usize,
     pub(super) max_message_rate: u32,
+    pub(super) max_byte_rate: usize,
     pub(super) max_queued_bytes: usize,
     pub(super) max_node_queued_bytes: usize,
     pub(super) ping_interval: Duration,
@@ -53,6 +54,7 @@ impl Default for SocketOptions {
             max_groups: 1024,
             max_message_bytes: 64 << 10,
             max_message_rate: 1000,
+            max_byte_rate: 1 << 20,
             max_queued_bytes: 4 << 20,
             max_node_queued_bytes: 1 << 30,
             ping_interval: Duration::from_secs(15),
@@ -109,12 +111,20 @@ impl SocketOptions {
         self
     }
 
-    /// Sets the number of frames that are read from one client in a second. Pings and fragments count too.
+    /// Sets the number of frames that are read from one client in a second. Pings and fragments count too, but answers
+    /// to the server's pings do not.
     ///
     /// A faster client loses nothing: it is read more slowly, so its writes wait. It may send one second's frames at
     /// once. At least 1. Default: 1,000.
     pub fn max_message_rate(mut self, per_second: u32) -> Self {
         self.max_message_rate = per_second;
+        self
+    }
+
+    /// Sets the number of bytes that are read from one client in a second. It acts like
+    /// [`max_message_rate`](Self::max_message_rate), and both apply. At least 1 KiB. Default: 1 MiB.
+    pub fn max_byte_rate(mut self, per_second: usize) -> Self {
+        self.max_byte_rate = per_second;
         self
     }
 
@@ -130,8 +140,15 @@ impl SocketOptions {
     /// Sets the memory that the queues of all clients on the node can take. A frame counts once, however many clients
     /// wait for it.
     ///
-    /// Above half of it, clients whose sockets are full can queue only 4 KiB. Above all of it, so can the others. At
-    /// least 1 MiB. Default: 1 GiB.
+    /// Above half of it, clients whose sockets are full can queue only 4 KiB. Above all of it, so can the others. A
+    /// single frame can be larger, so 64 MiB above the limit, a client with a full socket that has more is disconnected.
+    ///
+    /// Unfinished and unread incoming messages share a further quarter of this memory, or 16 times
+    /// [`max_message_bytes`](Self::max_message_bytes) if that is more. The first 4 KiB of each client do not count, so
+    /// small messages always pass. When it is used up, larger ones wait. When half of it is, a client is closed with
+    /// code 1013 if it has held more than 4 KiB for 10 s in which its handler has received no message.
+    ///
+    /// At least 1 MiB. Default: 1 GiB.
     pub fn max_node_queued_bytes(mut self, max: usize) -> Self {
         self.max_node_queued_bytes = max;
         self
@@ -145,8 +162,9 @@ impl SocketOptions {
         self
     }
 
-    /// Sets the time after which a client is disconnected if its socket is full and takes no byte. It also limits
-    /// the time to catch up with a history after the handler has returned. Up to a day. Default: 45 s.
+    /// Sets the time after which a client is disconnected if its socket is full and takes no byte, and it answers no
+    /// ping. It also limits the time to catch up with a history after the handler has returned. Up to a day.
+    /// Default: 45 s.
     pub fn send_timeout(mut self, timeout: Duration) -> Self {
         self.send_timeout = timeout;
         self
@@ -185,6 +203,7 @@ impl SocketOptions {
         within("max_groups", self.max_groups, 1..=100_000)?;
         within("max_message_bytes", self.max_message_bytes, 1..=1 << 30)?;
         within("max_message_rate", self.max_message_rate, 1..=u32::MAX)?;
+        within("max_byte_rate", self.max_byte_rate, 1 << 10..=usize::MAX)?;
         within("max_queued_bytes", self.max_queued_bytes, 1 << 10..=1 << 30)?;
         within("max_node_queued_bytes", self.max_node_queued_bytes, 1 << 20..=usize::MAX)?;
         within("ping_interval", self.ping_interval, MILLISECOND..=DAY)?;

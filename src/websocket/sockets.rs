@@ -49,6 +49,7 @@ impl Sockets {
     /// When it ends, the client receives the queued frames and is closed: with code 1000 after `Ok`, and with 1011
     /// after an error or a panic. After `Ok`, it first catches up with the histories that it follows. If that takes
     /// longer than [`send_timeout`](SocketOptions::send_timeout), the code is 1013, so that it resumes.
+    /// After an error, the close frame has the text of a [`Refusal`](super::Refusal), or else `internal error`.
     pub fn accept<H, F>(&self, upgrade: Upgrade, handler: H) -> Response
     where
         H: FnOnce(Client) -> F + Send + 'static,
@@ -60,7 +61,7 @@ impl Sockets {
     fn accept_boxed(&self, upgrade: Upgrade, handler: Handler) -> Response {
         if !upgrade.is_allowed_by(&self.0.options.origins) {
             self.0.metrics.count_refusal();
-            let text = "the page's origin is not this server's Host; see SocketOptions::allow_origin\n";
+            let text = "the page's origin is not this server's Host\n";
             return (StatusCode::FORBIDDEN, text).into_response();
         }
         let permit = match Permit::acquire(&self.0) {
@@ -116,7 +117,8 @@ impl Sockets {
     ///
     /// The clients are stopped one after another, over [`spread`](SocketOptions::spread) or half of `timeout`, whichever
     /// is less. Each handler receives the messages that have arrived and then `None`. Its client is closed when it
-    /// returns, or 2 s later at most, so a running publish is finished and confirmed.
+    /// returns, or 2 s later at most, so a running publish is finished and confirmed. A client that was closing
+    /// already gets code 1012 too, unless it takes its queued frames within those 2 s.
     ///
     /// # Errors
     /// Returns [`StopTimeout`] if handlers are still running after `timeout`.

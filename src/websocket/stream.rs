@@ -39,7 +39,7 @@ impl SharedStream {
             .unwrap_or_else(|error| Poll::Ready(Err(error)))
     }
 
-    /// Writes as much of `bytes` as the stream takes, and then flushes it. If `is_last`, shuts it down instead.
+    /// Offers `bytes` to the stream once, and flushes it if it has taken them all. If `is_last`, shuts it down instead.
     pub(super) fn write(
         &self,
         context: &mut Context<'_>,
@@ -47,17 +47,19 @@ impl SharedStream {
         is_last: bool,
     ) -> io::Result<Written> {
         self.with(|mut stream| {
-            let mut written = 0;
-            while let Some(rest) = bytes.get(written..).filter(|rest| !rest.is_empty()) {
-                match stream.as_mut().poll_write(context, rest)? {
+            if !bytes.is_empty() {
+                match stream.as_mut().poll_write(context, bytes)? {
                     Poll::Ready(0) => return Err(io::ErrorKind::WriteZero.into()),
-                    Poll::Ready(count) => written += count,
-                    Poll::Pending => return Ok(Written { bytes: written, is_blocked: true }),
+                    Poll::Ready(count) if count < bytes.len() => {
+                        return Ok(Written { bytes: count, is_blocked: false });
+                    }
+                    Poll::Ready(_) => {}
+                    Poll::Pending => return Ok(Written { bytes: 0, is_blocked: true }),
                 }
             }
             let flushed =
                 if is_last { stream.poll_shutdown(context)? } else { stream.poll_flush(context)? };
-            Ok(Written { bytes: written, is_blocked: flushed.is_pending() })
+            Ok(Written { bytes: bytes.len(), is_blocked: flushed.is_pending() })
         })
     }
 

@@ -13,9 +13,11 @@ use tokio::time::{Sleep, sleep_until, timeout};
 
 use super::admission::Permit;
 use super::connection::{Connection, State};
+use super::error::INTERNAL_ERROR;
+use super::parting::Parting;
 use super::state::{Close, Limits};
 use super::stream::Stream;
-use super::{Client, ClientError, HandlerError};
+use super::{Client, HandlerError};
 use crate::runtime::panics::{Panicked, catch_future};
 
 /// The size of one read. The buffer is on the stack, so an idle client has none.
@@ -35,14 +37,21 @@ pub(super) async fn run(mut permit: Permit, stream: Stream, handler: Handler) {
     let mut timer = pin!(sleep_until(connection.layer.muster.driver().started_at()));
     let mut handling = pin!(handle(&connection, handler));
     let mut is_handling = true;
+    let mut parting = Parting::default();
     poll_fn(|context| {
-        if reader.as_ref().is_some_and(|reader| reader.poll(context, timer.as_mut()).is_ready()) {
+        if reader.as_ref().is_some_and(|reader| reader.poll(context, timer.as_mut(), &mut parting).is_ready())
+        {
             reader = None;
         }
         if is_handling && let Poll::Ready(close) = handling.as_mut().poll(context) {
             is_handling = false;
             permit.end_handler();
             connection.update(|state, _| state.handle_handler_end(close));
+        }
+        if is_handling {
+            parting.poll(context);
+        } else {
+            parting = Parting::default();
         }
         if is_handling || reader.is_some() { Poll::Pending } else { Poll::Ready(()) }
     })
@@ -63,23 +72,18 @@ async fn handle(connection: &Arc<Connection>, handler: Handler) -> Close {
     caught_up.await.map_or(Close::behind(), |()| close)
 }
 
-/// Logs the result of a handler, and returns the close frame for it. Only the layer's own errors go to the client,
-/// because the application's may contain anything.
+/// Logs the result of a handler, and returns the close frame for it.
 fn close_after(connection: &Connection, result: Result<Result<(), HandlerError>, Panicked>) -> Close {
-    let client = &connection.id;
     match result {
-        Ok(Ok(())) => return Close::finished(),
-        Ok(Err(error)) => match error.downcast_ref::<ClientError>() {
-            Some(error) => {
-                tracing::debug!(%client, %error, "a client's handler has ended with an error");
-                return Close::error(error.to_string());
-            }
-            // Quoted, because the error may repeat the client's text.
-            None => tracing::warn!(%client, error = ?error.to_string(), "a client's handler has failed"),
-        },
-        Err(panicked) => connection.layer.muster.driver().stats.record_panic("websocket handler", panicked),
+        Ok(Ok(())) => Close::finished(),
+        Ok(Err(error)) => {
+            Close::error(connection.disclose("a client's handler has failed", &error).to_owned())
+        }
+        Err(panicked) => {
+            connection.layer.muster.driver().stats.record_panic("websocket handler", panicked);
+            Close::error(INTERNAL_ERROR)
+        }
     }
-    Close::error("internal error")
 }
 
 /// Reads a client's stream and runs its timers. Dropping it ends the connection.
@@ -89,7 +93,7 @@ struct Reader {
 
 impl Reader {
     /// Returns `Ready` once the connection is closed.
-    fn poll(&self, context: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<()> {
+    fn poll(&self, context: &mut Context<'_>, mut timer: Pin<&mut Sleep>, parting: &mut Parting) -> Poll<()> {
         let connection = &self.connection;
         let started_at = connection.layer.muster.driver().started_at();
         connection.register_task(context.waker());
@@ -102,14 +106,13 @@ impl Reader {
                 let deadline = state.poll_timeout(limits.options);
                 (is_heartbeat_due, state.take_ended_rooms(), state.is_closed(), deadline)
             });
-        drop(ended_rooms);
+        parting.begin(connection, ended_rooms);
         if is_closed {
             return Poll::Ready(());
         }
         if is_heartbeat_due {
             connection.send_heartbeat();
         }
-        let Some(deadline) = deadline else { return Poll::Pending };
         if timer.deadline() != started_at + deadline {
             timer.as_mut().reset(started_at + deadline);
         }
@@ -123,24 +126,24 @@ impl Reader {
     fn read(&self, context: &mut Context<'_>) {
         let connection = &self.connection;
         let now = connection.layer.now();
-        let mut wants_bytes = connection.update_from_task(context.waker(), |state, limits| {
-            state.decode(now, limits.options);
-            state.wants_bytes()
+        let mut limit = connection.update_from_task(context.waker(), |state, limits| {
+            state.handle_turn(now, limits.options);
+            state.read_limit(limits.options)
         });
         let mut memory = [MaybeUninit::uninit(); READ_BYTES];
         for _ in 0..READS_PER_TURN {
-            let mut buffer = ReadBuf::uninit(&mut memory);
-            if !wants_bytes {
+            if limit == 0 {
                 return;
             }
+            let mut buffer = ReadBuf::uninit(memory.split_at_mut(limit.min(READ_BYTES)).0);
             let Poll::Ready(result) = connection.stream.poll_read(context, &mut buffer) else { return };
-            wants_bytes = connection.update_from_task(context.waker(), |state, limits| {
+            limit = connection.update_from_task(context.waker(), |state, limits| {
                 if result.is_err() || buffer.filled().is_empty() {
                     state.handle_disconnect();
                 } else {
                     state.handle_bytes(buffer.filled(), now, limits.options);
                 }
-                state.wants_bytes()
+                state.read_limit(limits.options)
             });
         }
         context.waker().wake_by_ref();

@@ -94,41 +94,24 @@ struct Say {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bad_request_gets_a_short_error_with_its_key() {
+async fn a_bad_request_gets_a_fixed_error_with_its_key() {
     let (_node, sockets) = lone_node(SocketOptions::default()).await;
     let (mut peer, mut client) = Peer::connect(&sockets, LARGE_BUFFER).await;
     let cases = [
-        ("hello".to_owned(), None, "expected value at line 1"),
-        (json!("x".repeat(50_000)).to_string(), None, "invalid type: string"),
-        ("[".repeat(50_000), None, "invalid message"),
-        (
-            json!({ "type": "shout", "room": "r", "key": "1" }).to_string(),
-            Some("1"),
-            "unknown variant `shout`",
-        ),
-        (json!({ "type": "join", "key": "2" }).to_string(), Some("2"), "missing field `room`"),
-        (
-            json!({ "type": "join", "room": "r", "position": "x", "key": "3" }).to_string(),
-            Some("3"),
-            "position",
-        ),
-        (json!({ "type": "send", "room": "r", "key": "4" }).to_string(), Some("4"), "missing field `data`"),
-        (
-            json!({ "type": "send", "room": "r", "key": "5", "data": {} }).to_string(),
-            Some("5"),
-            "field `text`",
-        ),
+        ("hello".to_owned(), None),
+        (json!("x".repeat(50_000)).to_string(), None),
+        ("[".repeat(50_000), None),
+        (json!({ "type": "shout", "room": "r", "key": "1" }).to_string(), Some("1")),
+        (json!({ "type": "join", "key": "2" }).to_string(), Some("2")),
+        (json!({ "type": "join", "room": "r", "position": "x", "key": "3" }).to_string(), Some("3")),
+        (json!({ "type": "send", "room": "r", "key": "4" }).to_string(), Some("4")),
+        (json!({ "type": "send", "room": "r", "key": "5", "data": 7 }).to_string(), Some("5")),
     ];
     let handler = tokio::spawn(async move { client.recv_json::<Request<Say>>().await });
-    for (message, key, cause) in cases {
+    for (message, key) in cases {
         peer.say(&message).await;
-        let event = peer.event().await;
-        assert_eq!(
-            (&event["type"], &event["key"], &event["retry"]),
-            (&json!("error"), &json!(key), &json!(false))
-        );
-        let error = event["error"].as_str().unwrap();
-        assert!(error.contains(cause) && error.len() <= 300, "{error}");
+        let expected = json!({ "type": "error", "key": key, "error": "invalid message", "retry": false });
+        assert_eq!(peer.event().await, expected);
     }
     peer.say(r#"{"type":"send","room":"r","key":null,"data":{"text":"hi"},"later":1}"#).await;
     let Some(Incoming::Message(request)) = handler.await.unwrap() else { panic!("no request") };

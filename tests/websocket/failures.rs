@@ -12,7 +12,7 @@ use crate::support::metric;
 async fn a_failed_handler_closes_only_its_client() {
     let (node, sockets) = lone_node(SocketOptions::default()).await;
     let (mut bystander, _client) = Peer::joined(&sockets, LARGE_BUFFER, &["room"]).await;
-    let cases = [("error", "internal error"), ("panic", "internal error"), ("join", "group name")];
+    let cases = [("error", "internal error"), ("panic", "internal error"), ("join", "internal error")];
     for (failure, reason) in cases {
         let mut peer = Peer::served_by(&sockets, LARGE_BUFFER, async move |client| {
             client.track("room", "ada", "").await?;

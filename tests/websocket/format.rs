@@ -32,12 +32,12 @@ async fn a_reply_confirms_or_says_whether_to_retry() {
     let (mut peer, client) = Peer::connect(&sockets, LARGE_BUFFER).await;
     client.reply("", Ok(())).await;
     client.reply("1", Ok(())).await;
-    client.reply("", Err("banned".into())).await;
+    client.reply("", Err("postgres://app:secret@db".into())).await;
     client.reply("2", Err(ClientError::Broadcast(BroadcastError::Busy).into())).await;
     let expected = [
         json!({ "type": "ok", "key": "1" }),
-        json!({ "type": "error", "key": null, "error": "banned", "retry": false }),
-        json!({ "type": "error", "key": "2", "error": BroadcastError::Busy.to_string(), "retry": true }),
+        json!({ "type": "error", "key": null, "error": "internal error", "retry": false }),
+        json!({ "type": "error", "key": "2", "error": "internal error", "retry": true }),
     ];
     assert_eq!(peer.events().await, expected);
 }

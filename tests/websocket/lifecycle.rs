@@ -81,10 +81,71 @@ async fn a_slow_client_stays_while_it_reads_a_backlog_from_its_sockets_buffers()
 #[tokio::test(start_paused = true)]
 async fn a_pause_of_the_server_closes_no_client() {
     let (_node, sockets) = lone_node(SocketOptions::default()).await;
-    let (mut peer, client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+    let (mut peer, mut client) = Peer::connect(&sockets, LARGE_BUFFER).await;
     tokio::time::advance(secs(300)).await;
     assert!(timeout(secs(100), peer.read()).await.is_err());
     client.send("{}").await.unwrap();
+    peer.say("fresh").await;
+    assert_eq!(client.recv().await, Some(Incoming::Message("fresh".into())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_that_have_waited_through_a_pause_are_dropped_with_their_connection() {
+    // A resumed process can run its timers before it learns that a socket is readable.
+    for place in ["the queue", "the socket", "the socket, until after the timers"] {
+        let (_node, sockets) = lone_node(SocketOptions::default()).await;
+        let (mut peer, mut client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+        let messages = masked(TEXT, b"repeated on another node").repeat(50);
+        if place == "the queue" {
+            peer.0.write_all(&messages).await.unwrap();
+            sleep(millis(1)).await;
+        }
+        let mut pause = std::pin::pin!(tokio::time::advance(secs(180)));
+        // The first poll moves the clock, and no other task runs.
+        assert!(futures_util::poll!(&mut pause).is_pending());
+        if place == "the socket, until after the timers" {
+            sleep(millis(1)).await;
+        }
+        if place != "the queue" {
+            peer.0.write_all(&messages).await.unwrap();
+        }
+        assert_eq!(client.recv().await, None, "{place}");
+        assert_eq!(peer.close_code().await, 1013, "{place}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_silence_between_rare_pings_is_no_pause() {
+    let (_node, sockets) = lone_node(SocketOptions::default().ping_interval(secs(3600))).await;
+    let (mut peer, mut client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+    sleep(secs(300)).await;
+    peer.say("fresh").await;
+    assert_eq!(client.recv().await, Some(Incoming::Message("fresh".into())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_that_cuts_off_the_last_frames_of_a_handler_says_so() {
+    for (pause, has_all, code) in [(millis(100), false, 1012), (millis(10), true, 1000)] {
+        let (_node, sockets) = lone_node(SocketOptions::default()).await;
+        let mut peer = Peer::served_by(&sockets, SMALL_BUFFER, async |client| {
+            for number in 0..100 {
+                client.send(json!({ "text": numbered(number, 1000) }).to_string()).await?;
+            }
+            Ok(())
+        });
+        sleep(millis(20)).await;
+        tokio::spawn(async move { sockets.stop(secs(10)).await });
+        let mut received = 0;
+        let end = loop {
+            match peer.read().await {
+                Ok(event) => assert_eq!(number(&event), received),
+                Err(code) => break code,
+            }
+            received += 1;
+            sleep(pause).await;
+        };
+        assert_eq!((received == 100, end), (has_all, code));
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -100,10 +161,8 @@ async fn unread_input_pauses_reading_and_closes_the_client_after_a_minute() {
         sent
     });
     // Longer than a silent client may take.
-    for expected in 0..3 {
-        sleep(secs(55)).await;
-        assert_eq!(client.recv().await, Some(Incoming::Message(Frame::Text(numbered(expected, 1000)))));
-    }
+    sleep(secs(55)).await;
+    assert_eq!(client.recv().await, Some(Incoming::Message(Frame::Text(numbered(0, 1000)))));
     let last_receive = Instant::now();
     assert_eq!(client.closed().await, 1013);
     assert_eq!(last_receive.elapsed(), secs(60));
@@ -137,9 +196,10 @@ async fn a_handler_runs_to_its_end_after_a_disconnect() {
         }
         drop(peer);
         sleep(millis(20)).await;
-        assert_eq!(node.local_member_count("room"), 1);
+        assert_eq!(node.local_member_count("room"), 2);
         let expected = [1, 2, if says_goodbye { 1001 } else { 1006 }];
         assert_eq!(Vec::from_iter(reader.events().await.iter().map(number)), expected);
+        assert_eq!(node.local_member_count("room"), 1);
     }
 }
 
@@ -171,7 +231,7 @@ async fn a_full_or_draining_server_refuses_clients() {
     eventually("the first has ended", || metric(&node, "muster_websocket_clients") == 0).await;
     drop(Peer::connect(&sockets, SMALL_BUFFER).await);
     node.drain(secs(10)).await.unwrap();
-    assert_eq!(refused().frame().await.unwrap().1[2..], *b"the node is draining");
+    assert_eq!(refused().frame().await.unwrap().1[2..], *b"the server is not ready");
     assert_eq!(
         (metric(&node, "muster_websocket_refused_total"), metric(&node, "muster_panics_total")),
         (2, 0)
@@ -281,6 +341,7 @@ async fn an_invalid_option_is_named() {
     let default = SocketOptions::default;
     for (options, name) in [
         (default().max_message_rate(0), "max_message_rate"),
+        (default().max_byte_rate(0), "max_byte_rate"),
         (default().ping_interval(secs(0)), "ping_interval"),
         (default().send_timeout(std::time::Duration::MAX), "send_timeout"),
         (default().allow_origin("example.com"), "allow_origin"),

@@ -3,10 +3,12 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
 mod bad_input;
+mod budgets;
 mod failures;
 mod format;
 mod handshake;
 mod history;
+mod leaks;
 mod lifecycle;
 mod listener;
 mod minority;
@@ -16,5 +18,6 @@ mod presence;
 mod removals;
 mod simulation;
 mod slow_clients;
+mod streams;
 #[path = "../support/mod.rs"]
 mod support;

@@ -164,3 +164,80 @@ async fn a_call_that_fails_or_is_dropped_leaves_the_client_as_it_was() {
         assert_eq!(peer.event().await["room"], group);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_removal_stops_the_unread_messages_of_a_client_that_has_hung_up() {
+    for closes in [true, false] {
+        let (_network, [a, b, _c]) = three_nodes(1).await;
+        let sent = Arc::new(AtomicUsize::new(0));
+        let counter = sent.clone();
+        let mut peer = Peer::served_by(&default_sockets(&b), LARGE_BUFFER, async move |mut client| {
+            client.join("user:7").await?;
+            client.track("room", "7", "").await?;
+            while client.recv().await.is_some() {
+                sleep(millis(100)).await;
+                if client.broadcast_to_others("room", "spam").await.is_ok() {
+                    counter.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+            Ok(())
+        });
+        sleep(secs(1)).await;
+        for _ in 0..500 {
+            peer.say("spam").await;
+        }
+        drop(peer);
+        sleep(millis(550)).await;
+        assert_eq!(a.presence("room").list().await.unwrap().keys(), [""; 0]);
+        let removal =
+            if closes { a.close_members("user:7").await } else { a.remove_members("user:7", "room").await };
+        assert_eq!(removal.unwrap().count, 1);
+        // A broadcast that has begun may still end.
+        sleep(millis(30)).await;
+        let before = sent.load(Ordering::Relaxed);
+        sleep(secs(55)).await;
+        assert_eq!((sent.load(Ordering::Relaxed), metric(&b, "muster_members")), (before, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_has_hung_up_is_a_member_for_a_minute_at_most() {
+    let (node, sockets) = lone_node(SocketOptions::default()).await;
+    for (has_sent, members) in [(false, 0), (true, 1)] {
+        let mut peer = Peer::served_by(&sockets, LARGE_BUFFER, async |client| {
+            client.join("room").await?;
+            std::future::pending().await
+        });
+        sleep(secs(1)).await;
+        if has_sent {
+            peer.say("never received").await;
+        }
+        drop(peer);
+        sleep(millis(1)).await;
+        assert_eq!(node.local_member_count("room"), members);
+        sleep(secs(60)).await;
+        assert_eq!(node.local_member_count("room"), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_members_discards_the_queue_of_a_client_that_is_closing() {
+    let (node, sockets) = lone_node(SocketOptions::default()).await;
+    let mut peer = Peer::served_by(&sockets, SMALL_BUFFER, async |mut client| {
+        client.join("user:7").await?;
+        client.recv().await;
+        for _ in 0..100 {
+            client.send(json!({ "text": numbered(0, 1000) }).to_string()).await?;
+        }
+        client.close(1000, "")?;
+        std::future::pending().await
+    });
+    peer.say("request").await;
+    sleep(secs(1)).await;
+    node.close_members("user:7").await.unwrap();
+    let mut messages = 0;
+    while peer.event().await["type"] != "removed" {
+        messages += 1;
+    }
+    assert_eq!((messages, peer.close_code().await), (1, 1008));
+}

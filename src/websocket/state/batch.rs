@@ -1,23 +1,32 @@
 //! The frames of one write to a socket.
 
 use super::queue::{Content, Missed};
-use super::{Encoded, Encoding};
+use super::{Encoded, Encoding, Written};
 
 /// A write has up to this many bytes, or a single frame.
 pub(super) const MAX_WRITE_BYTES: usize = 64 << 10;
 
-/// A frame that must be written before any other, because the socket has a part of it or it is a control frame.
-#[derive(Clone, Debug)]
+/// The frames that have left the queue and must be written next, alone and unchanged.
+///
+/// After a partial write, that is the frame at which it stopped. After a pending write, it is all that was offered:
+/// a stream such as OpenSSL's has begun to send those bytes, and expects them again.
+#[derive(Debug)]
 pub(super) struct Head {
-    pub(super) frame: Encoded,
-    /// The number of bytes that the socket has taken.
-    pub(super) offset: usize,
+    frames: Vec<Encoded>,
+    /// The number of bytes of the first frame that the socket has taken.
+    offset: usize,
+}
+
+impl Head {
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.frames.iter().map(|frame| frame.bytes().len()).sum()
+    }
 }
 
 /// A writer has one batch, and uses it for each of its clients in turn.
 #[derive(Default)]
 pub(crate) struct Batch {
-    /// The contents with the numbers of their entries. A [`Head`] comes first, with the number 0.
+    /// The contents with the numbers of their entries. A control frame and those of a [`Head`] have the number 0.
     items: Vec<(u64, Option<Content>)>,
     /// The bytes of the first item that an earlier write has taken.
     offset: usize,
@@ -64,38 +73,47 @@ impl Batch {
 
     pub(super) fn add_head(&mut self, head: Head) {
         self.offset = head.offset;
-        self.cost = head.frame.bytes().len() - head.offset;
-        self.items.push((0, Some(Content::Frame(head.frame))));
+        for frame in head.frames {
+            self.add_unqueued(frame);
+        }
     }
 
-    /// Adds an entry of the queue. Returns `false` if the batch is full.
-    pub(super) fn add(&mut self, number: u64, content: &Content) -> bool {
+    pub(super) fn add_unqueued(&mut self, frame: Encoded) {
+        self.cost += frame.bytes().len();
+        self.items.push((0, Some(Content::Frame(frame))));
+    }
+
+    /// Adds an entry of the queue. Returns `false` if that would take the batch above `max_bytes`.
+    pub(super) fn add(&mut self, number: u64, content: &Content, max_bytes: usize) -> bool {
         self.cost += content.cost();
-        let fits = self.items.is_empty() || self.cost <= MAX_WRITE_BYTES;
+        let fits = self.items.is_empty() || self.cost <= max_bytes;
         if fits {
             self.items.push((number, Some(content.clone())));
         }
         fits
     }
 
-    /// Empties the batch after the socket has taken `written` of its bytes. Returns the number of the last entry that
-    /// must leave the queue, and the frame with which the next write must begin.
-    pub(super) fn finish(&mut self, written: usize) -> (u64, Option<Head>) {
-        let mut rest = std::mem::take(&mut self.offset) + written;
-        let mut written_through = 0;
+    /// Empties the batch after a write. Returns the number of the last entry that must leave the queue, and the frames of
+    /// the next write.
+    pub(super) fn finish(&mut self, written: Written) -> (u64, Option<Head>) {
+        let mut offset = std::mem::take(&mut self.offset) + written.bytes;
+        let mut frames = Vec::new();
+        let mut taken_through = 0;
         self.cost = 0;
         self.is_last = false;
         for (number, content) in self.items.drain(..) {
             match content {
-                Some(Content::Frame(frame)) if rest >= frame.bytes().len() => rest -= frame.bytes().len(),
-                Some(Content::Frame(frame)) if rest > 0 || number == 0 => {
-                    return (number, Some(Head { frame, offset: rest }));
+                Some(Content::Frame(frame)) if frames.is_empty() && offset >= frame.bytes().len() => {
+                    offset -= frame.bytes().len();
+                }
+                Some(Content::Frame(frame)) if frames.is_empty() || written.is_blocked || number == 0 => {
+                    frames.push(frame);
                 }
                 Some(Content::Frame(_) | Content::Gap(_)) => break,
                 None => {}
             }
-            written_through = number;
+            taken_through = number;
         }
-        (written_through, None)
+        (taken_through, (!frames.is_empty()).then_some(Head { frames, offset }))
     }
 }

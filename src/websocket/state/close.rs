@@ -14,7 +14,7 @@ pub(crate) enum Cause {
     BadInput,
     /// The client has answered no ping.
     Silent,
-    /// The client has stopped reading.
+    /// The client has stopped reading, or its input has kept the node's memory from others.
     Slow,
     Removed,
     Stop,
@@ -68,8 +68,8 @@ impl Close {
         Self::new(Cause::Client, code.unwrap_or(1000), "")
     }
 
-    pub(super) fn protocol_error(reason: &str) -> Self {
-        Self::new(Cause::BadInput, 1002, reason.to_owned())
+    pub(super) fn protocol_error(reason: &'static str) -> Self {
+        Self::new(Cause::BadInput, 1002, reason)
     }
 
     pub(super) fn invalid_text() -> Self {
@@ -110,6 +110,10 @@ impl Close {
 
     pub(super) fn input_unread() -> Self {
         Self::new(Cause::Error, 1013, "the server has not read the client's messages for a minute")
+    }
+
+    pub(super) fn hoarding() -> Self {
+        Self::new(Cause::Slow, 1013, "the server has no memory for the client's messages")
     }
 
     #[cfg(feature = "history")]

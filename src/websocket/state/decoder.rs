@@ -27,7 +27,9 @@ pub(crate) enum Decoded {
     Ping(Bytes),
     /// A close frame, with its code if it has one.
     Close(Option<u16>),
-    /// A pong, or a fragment before the last. It shows only that the client is alive.
+    /// A pong that is empty, like the server's pings.
+    Pong,
+    /// Any other pong, or a fragment before the last. It shows only that the client is alive.
     Other,
 }
 
@@ -48,8 +50,26 @@ struct PartialMessage {
 
 impl Decoder {
     pub(crate) fn extend(&mut self, bytes: &[u8]) {
-        self.buffer.drain(..std::mem::take(&mut self.consumed));
+        self.release_memory();
         self.buffer.extend_from_slice(bytes);
+    }
+
+    pub(super) fn undecoded_len(&self) -> usize {
+        self.buffer.len() - self.consumed
+    }
+
+    /// The parser has up to twice the bytes of a partial message, and a buffer for its largest fragment.
+    pub(super) fn heap_bytes(&self) -> usize {
+        let partial =
+            self.partial.as_ref().map_or(0, |partial| size_of::<PartialMessage>() + 3 * partial.len);
+        self.buffer.capacity() + partial
+    }
+
+    /// Frees the memory of the frames that are decoded.
+    pub(super) fn release_memory(&mut self) {
+        if self.consumed > 0 {
+            self.buffer = self.buffer.split_off(std::mem::take(&mut self.consumed));
+        }
     }
 
     /// Decodes the next frame. Returns `None` if it is incomplete.
@@ -94,6 +114,7 @@ impl Decoder {
             Some(Message::Binary(bytes)) => Decoded::Message(Frame::Binary(Bytes::copy_from_slice(&bytes))),
             Some(Message::Ping(payload)) => Decoded::Ping(payload),
             Some(Message::Close(frame)) => Decoded::Close(frame.map(|frame| frame.code.into())),
+            Some(Message::Pong(payload)) if payload.is_empty() => Decoded::Pong,
             Some(Message::Pong(_) | Message::Frame(_)) | None => Decoded::Other,
         }))
     }
@@ -128,10 +149,11 @@ fn parse(parser: &mut WebSocketContext, frame: &[u8]) -> Result<Option<Message>,
 }
 
 fn violation(error: Error) -> Close {
-    match error {
-        Error::Utf8(_) => Close::invalid_text(),
-        Error::Protocol(error) => Close::protocol_error(&error.to_string()),
-        other => Close::protocol_error(&other.to_string()),
+    tracing::debug!(%error, "a client has sent an invalid frame");
+    if matches!(error, Error::Utf8(_)) {
+        Close::invalid_text()
+    } else {
+        Close::protocol_error("a frame breaks the WebSocket protocol")
     }
 }
 

@@ -11,7 +11,7 @@ use crate::websocket::Frame;
 /// A control frame holds 125 bytes, and a close code takes two of them.
 const MAX_REASON_LEN: usize = 123;
 
-/// The memory of all queues on a node. A frame counts once, however many queues share it.
+/// The memory of all queues on a node, or of all input. A frame counts once, however many queues share it.
 #[derive(Debug, Default)]
 pub(crate) struct Memory(AtomicUsize);
 

@@ -6,8 +6,10 @@ use crate::websocket::SocketOptions;
 /// The most that is queued of traffic that can wait elsewhere, such as in a history.
 const PACED_BYTES: usize = 256 << 10;
 const NOTICE_BYTES: usize = 1 << 20;
-/// The limit of every account while the node is short of memory.
-const RESERVED_BYTES: usize = 4 << 10;
+/// The limit of every account, and of the input, while the node is short of memory.
+pub(super) const RESERVED_BYTES: usize = 4 << 10;
+/// An account below its limit accepts a frame of any size. Such frames may take the node this far above its own.
+const OVERDRAFT_BYTES: usize = 64 << 20;
 
 /// The options, and the memory that all queues on the node take at this moment.
 #[derive(Clone, Copy)]
@@ -17,6 +19,10 @@ pub(crate) struct Limits<'a> {
 }
 
 impl Limits<'_> {
+    pub(crate) fn is_overdrawn(self) -> bool {
+        self.node_bytes.saturating_sub(OVERDRAFT_BYTES) >= self.options.max_node_queued_bytes
+    }
+
     /// Returns the limit for frames that have arrived and cannot wait.
     ///
     /// Slow clients may use half of the node's memory, so that they cannot take it from the others.

@@ -22,8 +22,10 @@ mod limits;
 mod output;
 mod queue;
 mod rooms;
+mod share;
 mod timers;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_128_with_seed;
@@ -34,7 +36,9 @@ pub(super) use self::close::{ABNORMAL, Cause, Close};
 use self::decoder::Decoded;
 pub(super) use self::encoded::{Encoded, Encoding, Memory, prefix};
 use self::input::Input;
+pub(super) use self::input::MAX_WAIT;
 pub(super) use self::limits::Limits;
+use self::limits::RESERVED_BYTES;
 use self::output::Output;
 pub(super) use self::output::{Listed, Turn, Written};
 use self::queue::{Key, Missed};
@@ -77,7 +81,7 @@ pub(super) struct Wakes {
     pub(super) task: bool,
     /// [`ClientState::poll_incoming`] has a result.
     pub(super) receiver: bool,
-    /// The queue has shrunk or the phase has changed.
+    /// The queue has shrunk, the phase has changed, or the handler has finished with a closed client's input.
     pub(super) waiters: bool,
 }
 
@@ -107,12 +111,13 @@ pub(super) struct ClientState<G> {
 
 // Getters and effects.
 impl<G: Default> ClientState<G> {
-    pub(super) fn new(now: Time, options: &SocketOptions, seed: u64) -> Self {
+    /// `input_memory` counts the input of all clients on the node.
+    pub(super) fn new(now: Time, options: &SocketOptions, input_memory: Arc<Memory>, seed: u64) -> Self {
         let mut timers = Timers::default();
         timers.set(Timer::Ping, now + options.ping_interval);
         Self {
             phase: Phase::Open,
-            input: Input::default(),
+            input: Input::new(now, input_memory),
             output: Output::default(),
             rooms: Rooms::new(),
             timers,
@@ -161,8 +166,17 @@ impl<G: Default> ClientState<G> {
 
 // The client's task: reading and timers.
 impl<G: Default> ClientState<G> {
-    pub(super) fn wants_bytes(&self) -> bool {
-        !self.is_closed() && self.input.wants_bytes()
+    /// Returns the most bytes that the next read may take. At 0, the task must not read.
+    pub(super) fn read_limit(&self, options: &SocketOptions) -> usize {
+        if self.is_closed() { 0 } else { self.input.read_limit(options) }
+    }
+
+    /// Begins a turn of the task.
+    pub(super) fn handle_turn(&mut self, now: Time, options: &SocketOptions) {
+        if self.input.handle_turn(now, self.output.pings()) && self.accepts_frames() {
+            self.output.ping();
+        }
+        self.decode(now, options);
     }
 
     pub(super) fn handle_bytes(&mut self, bytes: &[u8], now: Time, options: &SocketOptions) {
@@ -173,20 +187,25 @@ impl<G: Default> ClientState<G> {
     }
 
     /// Handles the frames that have arrived, as far as the limits allow.
-    pub(super) fn decode(&mut self, now: Time, options: &SocketOptions) {
+    fn decode(&mut self, now: Time, options: &SocketOptions) {
         while !self.is_closed() {
-            let decoded = match self.input.decode(now, options) {
+            let decoded = match self.input.decode(self.output.pings(), now, options) {
                 Ok(Some(decoded)) => decoded,
                 Ok(None) => return,
                 Err(violation) => return self.close(violation),
             };
             self.unanswered_pings = 0;
             match decoded {
+                Decoded::Message(_) if self.input.is_stream_stale() => self.drop_input(Close::input_unread()),
                 Decoded::Message(message) if self.phase == Phase::Open => {
                     self.input.push(message, now, options);
                     self.wakes.receiver = true;
                 }
                 Decoded::Ping(payload) if self.accepts_frames() => self.output.pong(&payload),
+                Decoded::Pong => {
+                    self.output.handle_pong(now);
+                    self.linger(now, options);
+                }
                 Decoded::Message(_) | Decoded::Ping(_) | Decoded::Other => {}
                 Decoded::Close(_) if self.output.has_written_close() => self.handle_disconnect(),
                 Decoded::Close(code) => {
@@ -197,28 +216,58 @@ impl<G: Default> ClientState<G> {
         }
     }
 
+    /// Discards the unread messages and closes the connection, so that the client knows that they are unconfirmed.
+    fn drop_input(&mut self, close: Close) {
+        self.input.clear();
+        self.wakes.waiters = true;
+        self.close(close);
+    }
+
+    /// Once the close frame is written, waits for the answer. A client that owes a pong is still reading earlier frames.
+    fn linger(&mut self, now: Time, options: &SocketOptions) {
+        if self.output.has_written_close() {
+            let is_reading = self.input.pongs() < self.output.pings();
+            let wait = if is_reading { options.send_timeout.max(LINGER) } else { LINGER };
+            self.timers.reset(Timer::Linger, now + wait);
+            self.wakes.task = true;
+        }
+    }
+
+    /// The node's queues are far above their limit. Frees the frames of a client that does not take them.
+    #[cold]
+    pub(super) fn handle_overdraft(&mut self) {
+        if self.output.blocked_since().is_some() && self.output.waiting_bytes() > RESERVED_BYTES {
+            self.disconnect_as_slow();
+        }
+    }
+
+    /// For a client whose socket is full, so that no close frame could be written.
+    fn disconnect_as_slow(&mut self) {
+        self.end.get_or_insert((Cause::Slow, ABNORMAL));
+        self.handle_disconnect();
+    }
+
     /// The stream has ended or failed.
     pub(super) fn handle_disconnect(&mut self) {
         self.end.get_or_insert((Cause::Client, ABNORMAL));
+        self.input.end();
         self.output.end();
         self.enter(Phase::Closed);
     }
 
     /// Returns the time at which to call [`ClientState::handle_timeout`].
-    pub(super) fn poll_timeout(&self, options: &SocketOptions) -> Option<Time> {
-        let deadlines = [self.timers.next(), self.input.throttled_until(), self.stall_deadline(options)];
-        deadlines.into_iter().chain([self.input_deadline()]).flatten().min()
+    pub(super) fn poll_timeout(&self, options: &SocketOptions) -> Time {
+        let deadlines = [self.timers.next(), self.stall_deadline(options), self.input_deadline()];
+        deadlines.into_iter().flatten().fold(self.input.next_turn(), Time::min)
     }
 
     /// Handles the expired timers. Returns `true` if a heartbeat is due.
     pub(super) fn handle_timeout(&mut self, now: Time, options: &SocketOptions) -> bool {
         let has_expired = |deadline: Option<Time>| deadline.is_some_and(|deadline| deadline <= now);
         if has_expired(self.stall_deadline(options)) {
-            // No close frame could be written.
-            self.end.get_or_insert((Cause::Slow, ABNORMAL));
-            self.handle_disconnect();
+            self.disconnect_as_slow();
         }
-        if self.timers.take_expired(Timer::Drop, now) {
+        if self.timers.take_expired(Timer::Linger, now) || self.timers.take_expired(Timer::Drop, now) {
             self.handle_disconnect();
         }
         if self.timers.take_expired(Timer::Stop, now) {
@@ -226,6 +275,10 @@ impl<G: Default> ClientState<G> {
         }
         if has_expired(self.input_deadline()) {
             self.close(Close::input_unread());
+        }
+        if self.input.is_hoarding(now, options) {
+            self.input.end();
+            self.drop_input(Close::hoarding());
         }
         if self.timers.take_expired(Timer::PossibleGap, now) {
             self.push_gap(RoomId::NONE, None, 0);
@@ -238,7 +291,7 @@ impl<G: Default> ClientState<G> {
         if !self.accepts_frames() {
             return false;
         }
-        if self.input.is_full() {
+        if !self.input.wants_bytes() {
             // The answers wait in the socket.
             self.unanswered_pings = 0;
         }
@@ -298,8 +351,8 @@ impl<G: Default> ClientState<G> {
         self.wakes.task |= !was_blocked && written.is_blocked;
         if self.output.has_written_close() && self.has_peer_closed {
             self.handle_disconnect();
-        } else if self.output.has_written_close() {
-            self.set_timer(Timer::Drop, now + LINGER);
+        } else {
+            self.linger(now, options);
         }
     }
 }
@@ -541,12 +594,15 @@ impl<G: Default> ClientState<G> {
 
     /// Handles `close_members`, and tells the client with `notice`. Returns the guards of all rooms.
     pub(super) fn handle_expulsion(&mut self, notice: &Encoding, now: Time) -> Vec<G> {
-        self.is_expelled = true;
+        let is_first = !std::mem::replace(&mut self.is_expelled, true);
         self.input.clear();
-        if self.accepts_frames() {
+        self.wakes.waiters = true;
+        if is_first && !self.is_closed() && self.output.can_change_close() {
             self.output.queue.clear();
-            self.push(RoomId::NONE, None, Account::Notices, notice);
-            self.close(Close::removed());
+            if let Encoding::Frame(frame) = notice {
+                self.output.queue.push(RoomId::NONE, Account::Notices, None, frame.clone());
+            }
+            self.set_close(Close::removed());
             self.set_timer(Timer::Drop, now + ABORT_LINGER);
         }
         self.rooms.take_all()
@@ -564,17 +620,33 @@ impl<G: Default> ClientState<G> {
 // The handler: receiving, sending and closing.
 impl<G: Default> ClientState<G> {
     /// Returns the next removal or message, `Some(None)` once there will be no more, or `None` if the caller must wait.
-    pub(super) fn poll_incoming(&mut self, options: &SocketOptions) -> Option<Option<Incoming>> {
+    pub(super) fn poll_incoming(&mut self, now: Time, options: &SocketOptions) -> Option<Option<Incoming>> {
         if let Some(group) = self.rooms.report_removal() {
             return Some(Some(Incoming::Removed(group)));
         }
         let was_full = self.input.is_full();
-        let message = self.input.pop(options);
+        if self.input.is_next_stale(now) {
+            self.drop_input(Close::input_unread());
+        }
+        let message = self.input.pop(now, options);
         self.wakes.task |= was_full && !self.input.is_full();
+        self.wakes.waiters |= message.is_none() && !self.accepts_frames();
         if message.is_none() && self.phase == Phase::Open {
             return None;
         }
         Some(message.map(Incoming::Message))
+    }
+
+    /// True while the handler may still act on a message of the client, unless a removal stops it.
+    pub(super) fn has_unhandled_input(&self) -> bool {
+        !self.is_expelled && self.input.has_unhandled()
+    }
+
+    /// Nobody can receive the unread messages any more.
+    pub(super) fn handle_receiver_drop(&mut self) {
+        self.wakes.task |= self.input.is_full();
+        self.wakes.waiters = true;
+        self.input.clear();
     }
 
     /// True if a producer that can wait may add a frame to `account`.
@@ -615,17 +687,26 @@ impl<G: Default> ClientState<G> {
     /// Closes the connection after the queued frames. Does nothing if it is closing already.
     pub(super) fn close(&mut self, close: Close) {
         if self.accepts_frames() {
-            self.end = Some((close.cause, close.code));
-            self.output.close(close.encode());
-            self.enter(Phase::Closing);
+            self.set_close(close);
         }
     }
 
     /// Closes the connection without the queued frames.
     pub(super) fn abort(&mut self, close: Close, now: Time) {
-        self.output.queue.clear();
-        self.close(close);
+        // An earlier close frame would tell the client that it has received everything. A removal must remain final.
+        if self.output.discard_queue() && !self.is_expelled {
+            self.set_close(close);
+        } else {
+            self.close(close);
+        }
         self.set_timer(Timer::Drop, now + ABORT_LINGER);
+    }
+
+    /// Sets or replaces the close frame, which must not have been offered to the stream.
+    fn set_close(&mut self, close: Close) {
+        self.end = Some((close.cause, close.code));
+        self.output.close(close.encode());
+        self.enter(Phase::Closing);
     }
 
     fn enter(&mut self, phase: Phase) {

@@ -11,6 +11,10 @@
 //!
 //! A client is in its writer's list exactly while it is `Ready`. It is *slow* from a blocked write until its queue is
 //! next empty. Only a slow client's frames are limited, so a burst that outruns the writer costs no message.
+//!
+//! The frames of a pending write can no longer be replaced or discarded; see [`Head`]. So a write that is likely to be
+//! pending is short: a partial write is followed by a single frame, and a slow client is offered no more than its socket
+//! has taken since it was full.
 
 use std::time::Duration;
 
@@ -85,6 +89,9 @@ pub(super) struct Output {
     pong: Option<Encoded>,
     is_ping_due: bool,
     bytes_since_ping: usize,
+    /// The number of pings that have been written, or are being written.
+    pings: u64,
+    bytes_since_blocked: usize,
     close: CloseFrame,
     schedule: Schedule,
     /// True if a frame must not wait for the end of the write interval.
@@ -93,7 +100,7 @@ pub(super) struct Output {
     is_only_replying: bool,
     is_slow: bool,
     next_write_at: Time,
-    /// Set while the socket is full: the time of its last progress.
+    /// Set while the socket is full: the time of its last progress, or of the client's last answer to a ping.
     blocked_since: Option<Time>,
     /// True if the client must be added to its writer's list.
     needs_writer: bool,
@@ -110,6 +117,23 @@ impl Output {
 
     pub(super) fn has_written_close(&self) -> bool {
         matches!(self.close, CloseFrame::Written)
+    }
+
+    pub(super) fn pings(&self) -> u64 {
+        self.pings
+    }
+
+    /// Returns the bytes of all frames that wait.
+    pub(super) fn waiting_bytes(&self) -> usize {
+        self.queue.balances().total() + self.head.as_ref().map_or(0, Head::heap_bytes)
+    }
+
+    /// The client has read another ping. Linux reports a full socket as writable only once a third of its buffer is free,
+    /// which can take a steady reader minutes.
+    pub(super) fn handle_pong(&mut self, now: Time) {
+        if let Some(since) = &mut self.blocked_since {
+            *since = now;
+        }
     }
 
     /// Schedules a write for a frame that was added to the queue.
@@ -143,6 +167,18 @@ impl Output {
         self.schedule_at_once();
     }
 
+    /// Drops the queued frames. Returns `true` if there were any.
+    pub(super) fn discard_queue(&mut self) -> bool {
+        let had_frames = !self.queue.is_empty();
+        self.queue.clear();
+        had_frames
+    }
+
+    /// True until the close frame has been offered to the stream.
+    pub(super) fn can_change_close(&self) -> bool {
+        matches!(self.close, CloseFrame::None | CloseFrame::Waiting(_))
+    }
+
     /// Drops all frames, because the stream has gone.
     pub(super) fn end(&mut self) {
         *self = Self::default();
@@ -168,18 +204,21 @@ impl Output {
             _ => return Turn::Skip,
         }
         self.schedule = Schedule::Writing { is_woken: false };
-        self.is_urgent = false;
+        // A head is written alone, so the frames behind it must follow without a rest.
+        self.is_urgent = self.head.is_some();
         let balances = self.queue.balances();
         self.is_only_replying = balances.total() == balances.of(Account::Sends);
-        // A full socket nearly always stops in the middle of a frame, so a control frame might never get its turn.
-        let is_control_frame_next = self.head.is_some() && (self.pong.is_some() || self.needs_ping());
-        if let Some(head) = self.head.take().or_else(|| self.take_control_frame()) {
+        if let Some(head) = self.head.take() {
             batch.add_head(head);
+        } else {
+            if let Some(frame) = self.take_control_frame() {
+                batch.add_unqueued(frame);
+            }
+            let max_bytes =
+                if self.is_slow { self.bytes_since_blocked.min(MAX_WRITE_BYTES) } else { MAX_WRITE_BYTES };
+            self.queue.pin(|number, content| batch.add(number, content, max_bytes));
         }
         batch.is_last = matches!(self.close, CloseFrame::Writing);
-        if !is_control_frame_next {
-            self.queue.pin(|number, content| batch.add(number, content));
-        }
         Turn::Write
     }
 
@@ -191,9 +230,9 @@ impl Output {
         now: Time,
         rest: Duration,
     ) -> bool {
-        let (written_through, head) = batch.finish(written.bytes);
+        let (taken_through, head) = batch.finish(written);
         let Schedule::Writing { is_woken } = self.schedule else { return false };
-        self.queue.unpin(written_through);
+        self.queue.unpin(taken_through);
         self.head = head;
         self.bytes_since_ping = self.bytes_since_ping.saturating_add(written.bytes);
         if !self.is_only_replying && !rest.is_zero() {
@@ -202,6 +241,7 @@ impl Output {
         let has_progressed = written.bytes > 0 && self.blocked_since.take().is_some();
         if written.is_blocked {
             self.is_slow = true;
+            self.bytes_since_blocked = 0;
             self.blocked_since.get_or_insert(now);
             self.schedule = Schedule::Blocked;
             if is_woken {
@@ -210,6 +250,7 @@ impl Output {
             return has_progressed;
         }
         self.blocked_since = None;
+        self.bytes_since_blocked = self.bytes_since_blocked.saturating_add(written.bytes);
         if self.head.is_none() && matches!(self.close, CloseFrame::Writing) {
             self.close = CloseFrame::Written;
         }
@@ -254,22 +295,22 @@ impl Output {
     }
 
     /// Returns the control frame that is due. A ping or a pong overtakes the queue, and the close frame follows it.
-    fn take_control_frame(&mut self) -> Option<Head> {
-        let frame = match &self.close {
-            CloseFrame::Writing | CloseFrame::Written => return None,
-            CloseFrame::None | CloseFrame::Waiting(_) if self.pong.is_some() => self.pong.take()?,
-            CloseFrame::None if self.needs_ping() => {
-                self.is_ping_due = false;
-                self.bytes_since_ping = 0;
-                Encoded::ping()
-            }
+    fn take_control_frame(&mut self) -> Option<Encoded> {
+        match &self.close {
+            CloseFrame::Writing | CloseFrame::Written => None,
+            CloseFrame::None | CloseFrame::Waiting(_) if self.pong.is_some() => self.pong.take(),
             CloseFrame::Waiting(frame) if self.queue.is_empty() => {
                 let frame = frame.clone();
                 self.close = CloseFrame::Writing;
-                frame
+                Some(frame)
             }
-            CloseFrame::None | CloseFrame::Waiting(_) => return None,
-        };
-        Some(Head { frame, offset: 0 })
+            CloseFrame::None | CloseFrame::Waiting(_) if self.needs_ping() => {
+                self.is_ping_due = false;
+                self.bytes_since_ping = 0;
+                self.pings += 1;
+                Some(Encoded::ping())
+            }
+            CloseFrame::None | CloseFrame::Waiting(_) => None,
+        }
     }
 }

@@ -10,7 +10,9 @@ pub(super) enum Timer {
     PossibleGap,
     /// Closes a client of a stopping server, whether or not its handler has finished.
     Stop,
-    /// Drops the stream of a closing client.
+    /// Drops the stream of a client that does not answer the close frame.
+    Linger,
+    /// Drops the stream of an aborted client.
     Drop,
 }
 
@@ -24,6 +26,11 @@ impl Timers {
     pub(super) fn set(&mut self, timer: Timer, at: Time) {
         let deadline = &mut self.0[timer as usize];
         *deadline = Some(deadline.map_or(at, |earlier| earlier.min(at)));
+    }
+
+    /// Sets a timer, also to a later time.
+    pub(super) fn reset(&mut self, timer: Timer, at: Time) {
+        self.0[timer as usize] = Some(at);
     }
 
     /// Clears `timer` and returns `true` if it has expired.
