@@ -25,7 +25,9 @@ use super::tagged::Message;
 use super::uses::UseReports;
 use crate::cache::config::{PARTITION_BYTES, WriteMode};
 use crate::cache::kind::CacheKind;
-use crate::cache::operation::log::eviction::{self, Census, Histogram, Level, Order, WireLevel};
+use crate::cache::operation::log::eviction::{
+    self, Census, Histogram, Level, Order, Request, Selection, WireRequest,
+};
 use crate::cache::operation::{WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::OwnerState;
@@ -40,6 +42,12 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 const MIN_FRACTION: f64 = 1.0 / 64.0;
 /// The most bytes that one eviction takes from a partition, which bounds the time under the shard's lock.
 const MAX_EVICTION_BYTES: u64 = 4 << 20;
+
+/// How long a primary refuses new idempotency keys. A node that is still full asks again after [`PRESSURE`].
+const KEY_REFUSAL: Duration = Duration::from_secs(2);
+/// Release 0.1.5 ignores a selection among the bare logs. After this many requests without effect, a backup asks for the
+/// selection among all logs.
+const MAX_IGNORED_REQUESTS: u8 = 2;
 
 /// A primary's answer to a [`Shrink`] for which it has skipped all records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,11 +84,11 @@ impl Shrink {
     }
 }
 
-/// A backup's request to its primary to evict the records of a history that `level` selects.
+/// A backup's request to its primary to evict records of a history, or to refuse new idempotency keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Trim {
     partition: PartitionId,
-    level: WireLevel,
+    request: WireRequest,
 }
 
 impl Trim {
@@ -104,8 +112,12 @@ struct Requested {
 }
 
 impl Requested {
+    fn is_served(&self, removals: u64) -> bool {
+        removals.wrapping_sub(self.removals) > self.margin
+    }
+
     fn has_ended(&self, removals: u64, now: Duration) -> bool {
-        removals.wrapping_sub(self.removals) > self.margin || self.until <= now
+        self.is_served(removals) || self.until <= now
     }
 }
 
@@ -119,6 +131,8 @@ struct Account {
     /// Bytes that the replica has to give up, but that are less than a record.
     debt: u64,
     requested: Option<Requested>,
+    /// The number of consecutive requests that have ended without being served.
+    ignored: u8,
     /// Set in a history, from a survey until the next eviction.
     census: Option<Box<Census>>,
 }
@@ -136,6 +150,8 @@ pub(super) struct Memory {
     pressure_until: Option<Duration>,
     /// When the timer is due.
     wake: Option<Duration>,
+    /// When the primaries may next be asked to refuse idempotency keys.
+    next_key_refusal: Duration,
     /// The number of keys that this shard's primaries have evicted.
     evicted: u64,
 }
@@ -165,6 +181,28 @@ fn can_evict(primary: &Peer, replica: &Replica, shared: &Shared) -> bool {
 fn evicts_for(backup: &Peer, index: usize, shared: &Shared) -> bool {
     let serves = shared.replicas.get(index).is_some_and(|replica| replica.serving().is_some());
     serves && shared.peers().takes_part(backup)
+}
+
+/// Has the primary of a history's replica refuse new idempotency keys.
+fn request_key_refusal(index: usize, now: Duration, shared: &mut Shared) {
+    let Some(config) = shared.replicas.get(index).and_then(Replica::config) else { return };
+    let primary = config.epoch.primary.clone();
+    let is_held = shared.replicas.get(index).is_some_and(|replica| replica.state() != OwnerState::Absent);
+    if primary == shared.settings.me {
+        refuse_keys(index, now, shared);
+    } else if is_held && shared.peers().is_up(&primary) {
+        let request = WireRequest::new(Request::RefuseKeys, Order::of(&shared.settings.config));
+        let trim = Trim { partition: shared.replicas.partition_at(index), request };
+        shared.send(primary, Lane::Control, Message::Trim(trim));
+    }
+}
+
+fn refuse_keys(index: usize, now: Duration, shared: &mut Shared) {
+    shared.with_replica(index, now, |replica, _| {
+        if let Some(store) = replica.store_mut() {
+            store.refuse_keys_until(now.saturating_add(KEY_REFUSAL));
+        }
+    });
 }
 
 impl Memory {
@@ -209,8 +247,10 @@ impl Memory {
         let Some(replica) = shared.replicas.get(index) else { return };
         let Some(account) = self.accounts.get_mut(index) else { return };
         let store = replica.store();
-        if account.requested.take_if(|request| request.has_ended(store.removals(), now)).is_some() {
+        if let Some(ended) = account.requested.take_if(|request| request.has_ended(store.removals(), now)) {
             account.census = None;
+            account.ignored =
+                if ended.is_served(store.removals()) { 0 } else { account.ignored.saturating_add(1) };
         }
         let mut leaving = account.requested.map_or(0, |request| request.bytes);
         if under_pressure && !store.retention().has_skipped_deletes() {
@@ -291,8 +331,14 @@ impl Memory {
             let partition = shared.replicas.partition_at(index);
             let shrink = Shrink { partition, records: store.len().saturating_sub(count) };
             shared.send(primary, Lane::Control, Message::Shrink(shrink));
-        } else if !self.evict_from(index, Level::ALL, Order::of(&shared.settings.config), bytes, now, shared)
-        {
+        } else if !self.evict_from(
+            index,
+            Selection::ALL,
+            Order::of(&shared.settings.config),
+            bytes,
+            now,
+            shared,
+        ) {
             self.withdraw_request(index);
         }
         self.account(index, now, shared, uses);
@@ -328,6 +374,12 @@ impl Memory {
         shared: &mut Shared,
         uses: &mut UseReports,
     ) -> bool {
+        if level.refuses_keys && self.next_key_refusal <= now {
+            self.next_key_refusal = now.saturating_add(PRESSURE);
+            for index in 0..shared.replicas.len() {
+                request_key_refusal(index, now, shared);
+            }
+        }
         let mut progress = false;
         for index in 0..shared.replicas.len() {
             if self.trim_replica(index, level, now, shared).is_some() {
@@ -343,7 +395,9 @@ impl Memory {
         let replica = shared.replicas.get(index)?;
         let primary = replica.config()?.epoch.primary.clone();
         let account = self.accounts.get_mut(index)?;
-        let selected = account.census.as_ref()?.selected_by(level);
+        let among_bare = level.among_bare.filter(|_| account.ignored < MAX_IGNORED_REQUESTS);
+        let selection = among_bare.or(level.among_all)?;
+        let selected = account.census.as_ref()?.selected_by(selection);
         if selected.records == 0 || account.requested.is_some() || !can_evict(&primary, replica, shared) {
             return None;
         }
@@ -358,30 +412,29 @@ impl Memory {
         });
         let order = Order::of(&shared.settings.config);
         if is_primary {
-            if !self.evict_from(index, level, order, MAX_EVICTION_BYTES, now, shared) {
+            if !self.evict_from(index, selection, order, MAX_EVICTION_BYTES, now, shared) {
                 self.withdraw_request(index);
             }
         } else {
             let partition = shared.replicas.partition_at(index);
-            let trim = Trim { partition, level: WireLevel::new(level, order) };
+            let trim = Trim { partition, request: WireRequest::new(Request::Evict(selection), order) };
             shared.send(primary, Lane::Control, Message::Trim(trim));
         }
         Some(())
     }
 
     /// Handles a backup's request. If that selects nothing, the backup has yet to apply the removals.
-    pub(super) fn handle_trim(&mut self, from: &Peer, request: &Trim, now: Duration, shared: &mut Shared) {
-        let Some(index) = shared.replicas.index_of(request.partition) else { return };
-        if shared.settings.kind == CacheKind::Logs && evicts_for(from, index, shared) {
-            self.begin_pressure(now, shared);
-            self.evict_from(
-                index,
-                request.level.level(),
-                request.level.order(),
-                MAX_EVICTION_BYTES,
-                now,
-                shared,
-            );
+    pub(super) fn handle_trim(&mut self, from: &Peer, trim: &Trim, now: Duration, shared: &mut Shared) {
+        let Some(index) = shared.replicas.index_of(trim.partition) else { return };
+        if shared.settings.kind != CacheKind::Logs || !evicts_for(from, index, shared) {
+            return;
+        }
+        match trim.request.request() {
+            Request::Evict(selection) => {
+                self.begin_pressure(now, shared);
+                self.evict_from(index, selection, trim.request.order(), MAX_EVICTION_BYTES, now, shared);
+            }
+            Request::RefuseKeys => refuse_keys(index, now, shared),
         }
     }
 
@@ -422,7 +475,7 @@ impl Memory {
         self.begin_pressure(now, shared);
         let order = Order::of(&shared.settings.config);
         let has_evicted =
-            self.evict_from(index, Level::ALL, order, bytes.min(MAX_EVICTION_BYTES), now, shared);
+            self.evict_from(index, Selection::ALL, order, bytes.min(MAX_EVICTION_BYTES), now, shared);
         if !has_evicted && shared.peers().is_up(from) {
             let answer = Evict { partition: request.partition, bytes: 0 };
             shared.send(from.clone(), Lane::Control, Message::Evict(answer));
@@ -430,11 +483,11 @@ impl Memory {
     }
 
     /// Deletes the least valuable keys of a partition that this node serves. No caller waits for the result.
-    /// Returns `false` if the policy has skipped every key. `level` and `order` apply only to a history.
+    /// Returns `false` if the policy has skipped every key. `selection` and `order` apply only to a history.
     fn evict_from(
         &mut self,
         index: usize,
-        level: Level,
+        selection: Selection,
         order: Order,
         bytes: u64,
         now: Duration,
@@ -449,7 +502,7 @@ impl Memory {
             let keys = match context.base.kind {
                 CacheKind::Records => replica.plan_eviction(bytes),
                 CacheKind::Logs => {
-                    eviction::plan(replica.store_mut()?, level, order, bytes, context.base.config, now)
+                    eviction::plan(replica.store_mut()?, selection, order, bytes, context.base.config, now)
                 }
             };
             if keys.is_empty() {
@@ -562,14 +615,33 @@ mod tests {
         assert!((195..=205).contains(&primary) && backup == primary, "{primary} and {backup}");
     }
 
+    // Catches: a backup that stays above its limit, because its primary has release 0.1.5.
+    #[test]
+    fn a_backup_whose_requests_are_ignored_selects_among_all_logs() {
+        let [_, mut backup] = owners(&CacheKind::Logs.cache_name(""));
+        let is_among_all = [0, 1, 2].map(|turn| {
+            let now = PRESSURE * turn;
+            let mut histogram = Histogram::default();
+            backup.survey_logs(&mut histogram, now);
+            let level = histogram.level(1000, 0).unwrap();
+            assert!(backup.trim_logs(level, now));
+            let mut outputs = std::iter::from_fn(|| backup.poll_output());
+            outputs.any(|output| {
+                matches!(output, Output::Send { message: Message::Trim(trim), .. }
+                    if Some(trim.request.request()) == level.among_all.map(Request::Evict))
+            })
+        });
+        assert_eq!(is_among_all, [false, false, true]);
+    }
+
     /// The wire format. Changing it breaks compatibility between releases.
     #[test]
     fn golden_bytes_of_a_trim() {
         let order = Order { reserve_bits: 14 };
         let golden = [85, 3, 128, 224, 1, 100];
-        let level = WireLevel::new(Level::ALL, order);
-        assert_eq!((level.level(), level.order()), (Level::ALL, order));
-        let trim = Message::Trim(Trim { partition: PartitionId::new(3), level });
+        let request = WireRequest::new(Request::Evict(Selection::ALL), order);
+        assert_eq!((request.request(), request.order()), (Request::Evict(Selection::ALL), order));
+        let trim = Message::Trim(Trim { partition: PartitionId::new(3), request });
         assert_eq!(crate::tests::golden::cache::encode(&trim), golden);
         assert_eq!(crate::tests::golden::cache::decode(&golden), trim);
     }

@@ -306,6 +306,8 @@ pub(crate) struct Store {
     journal: Option<Box<Journal>>,
     /// The number of records that applied writes have removed.
     removals: u64,
+    /// Until this time, the primary of a history refuses new idempotency keys, because an owner's memory is full of them.
+    keys_refused_until: Duration,
 }
 
 impl Store {
@@ -324,6 +326,7 @@ impl Store {
             policy: config.max_memory.map(|_| Box::default()),
             journal: None,
             removals: 0,
+            keys_refused_until: Duration::ZERO,
         }
     }
 
@@ -753,6 +756,14 @@ impl Store {
         let evictable =
             |id| split_byte_string(self.slots.key(id)).map_or(Evictable::Now, |(key, _)| evictable(key));
         policy.plan(bytes, &self.slots, HeapCosts::of(self.table), None, evictable)
+    }
+
+    pub(crate) fn refuse_keys_until(&mut self, time: Duration) {
+        self.keys_refused_until = time;
+    }
+
+    pub(crate) fn refuses_keys(&self, now: Duration) -> bool {
+        now < self.keys_refused_until
     }
 
     /// Marks the next write as an eviction, whose tombstones need not wait for their lifetime.

@@ -293,3 +293,55 @@ async fn expired_groups_go_before_any_message() {
         assert_eq!(items(&mut empty).await, "after");
     }
 }
+
+// Catches: groups with one message or none, which eviction spares until all other groups are down to one message.
+#[tokio::test(start_paused = true)]
+async fn a_flood_of_new_groups_leaves_other_rooms_their_messages() {
+    for limits in [[LIMIT; 3], [LIMIT, 100 * LIMIT, 100 * LIMIT]] {
+        for (count, name_len, payload_len) in [(200, 10, 65_000), (3000, 1000, 1)] {
+            let (_network, _nodes, all) = open_with(limits).await;
+            let chats = rooms(0..20);
+            for _ in 0..10 {
+                publish_to_each(&all[0], &chats, 20).await;
+            }
+            let flooded = Vec::from_iter((0..count).map(|number| format!("{number:0name_len$}")));
+            for batch in flooded.chunks(4) {
+                publish_to_each(&all[1], batch, payload_len).await;
+            }
+            sleep(2 * SECOND).await;
+            assert_bounded(&all).await;
+            for room in &chats {
+                assert_eq!(retained(&all[2], room, 10).await, 10, "{room}, {payload_len} B, {limits:?}");
+            }
+        }
+    }
+}
+
+// Catches: keys that are evicted, that grow without a limit, or that are refused for good.
+#[tokio::test(start_paused = true)]
+async fn a_full_node_refuses_new_keys_and_forgets_none() {
+    for limits in [[LIMIT; 3], [LIMIT, 100 * LIMIT, 100 * LIMIT]] {
+        let (_network, _nodes, all) = open_limited(HistoryConfig::new("h").timeout(SECOND / 4), limits).await;
+        let publish = async |number: usize| {
+            all[1].publish_if_new(format!("{:01000}", number % 200), format!("{number:0250}"), "x").await
+        };
+        let mut accepted = Vec::new();
+        for first in (0..3000).step_by(20) {
+            for (number, result) in (first..).zip(join_all((first..first + 20).map(&publish)).await) {
+                match result {
+                    Ok(published) => accepted.push((number, published.position)),
+                    Err(error) => assert!(error.is_retryable(), "{error}"),
+                }
+            }
+        }
+        let bytes = all[0].stats().memory_bytes;
+        assert!(bytes <= LIMIT + LIMIT / 8, "{bytes} bytes with {} keys, {limits:?}", accepted.len());
+        for (number, position) in accepted {
+            let repeat = publish(number).await.unwrap();
+            assert!(repeat.is_repeat && repeat.position == position, "key {number}, {limits:?}");
+        }
+        all[1].publish("without a key", "x").await.unwrap();
+        sleep(all[0].config().idempotency_window).await;
+        assert!(!publish(0).await.unwrap().is_repeat);
+    }
+}

@@ -52,6 +52,12 @@ impl Cut {
     }
 }
 
+/// Returns `true` if an append with this `result` stores a new idempotency key.
+fn adds_key(append: &Append, result: &Appended) -> bool {
+    let mut messages = append.messages.iter().enumerate();
+    messages.any(|(index, (key, _))| key.is_some() && result.duplicates.get(&index).is_none())
+}
+
 impl Planner<'_> {
     /// Appends the messages, or returns the earlier result if this is a retry. Returns `None` if the log must be merged
     /// first.
@@ -100,6 +106,9 @@ impl Planner<'_> {
                 };
                 done.retain(|_, mark| head.covers(*mark));
                 let result = self.extend(&mut head, append, done, &mut obsolete);
+                if self.store.refuses_keys(self.now) && adds_key(append, &result) {
+                    return Err(CacheError::Busy);
+                }
                 self.record_append(append, &result, last.map(|(_, last)| last.end.epoch));
                 result
             }

@@ -8,10 +8,16 @@
 //! | a message that has a later one | [`OLDER`], plus the size of it and all later messages of its log, on a logarithmic scale |
 //! | the newest message of a log | its size, on the same scale |
 //! | a writer's record | [`WRITERS`] |
-//! | heads, idempotency keys and the rest | [`LAST`]; the store's policy chooses among them by their use |
+//! | heads and the rest | [`LAST`]; the store's policy chooses among them by their use |
 //!
 //! Evicting down to one [`Level`] in all partitions thus cuts the largest logs to the same size. No head changes: a
 //! reader finds the oldest messages missing, as after their expiry.
+//!
+//! That order spares the *bare* logs, which have at most one message, so a flood of new logs would empty all others.
+//! While the bare logs take more memory than the others, a level therefore selects only their records.
+//!
+//! Idempotency keys, and the heads of their logs, are *held*: they have no rank, and stay until the keys expire. A node
+//! that has too many of them makes the primaries of its partitions refuse new keys.
 //!
 //! Heads outlast their messages by days, and could leave no space for a new one. So the messages, and likewise the
 //! writers' records, have a *reserve* that shrinks only together with the records of the last rank. The heads of the
@@ -20,6 +26,7 @@
 //! quiet log are reset if it goes. They keep using its head, so the policy leaves that in the reserve.
 
 use std::cmp::{Ordering, Reverse};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,6 +42,11 @@ const LAST: u16 = 0;
 const WRITERS: u16 = 1;
 /// Above the rank of any size.
 const OLDER: u16 = 1 << 10;
+/// On the wire, this is added to a rank that applies only to bare logs. No record has such a rank, so release 0.1.5
+/// evicts only expired logs for it.
+const BARE_ONLY: u16 = OLDER + OLDER / 2;
+/// On the wire, this rank asks the primary to refuse new keys.
+const REFUSE_KEYS: u16 = EXPIRED - 1;
 const EXPIRED: u16 = (1 << RANK_BITS) - 1;
 /// The bits of a rank on the wire. The higher ones hold the [`Order`].
 const RANK_BITS: u32 = 11;
@@ -66,20 +78,39 @@ impl Order {
     }
 }
 
-/// A [`Level`] and its [`Order`] on the wire.
+/// A [`Request`] on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WireLevel {
+pub(crate) struct WireRequest {
     order_and_rank: u16,
     percent: u8,
 }
 
-impl WireLevel {
-    pub(crate) fn new(level: Level, order: Order) -> Self {
-        Self { order_and_rank: (order.reserve_bits << RANK_BITS) | level.rank, percent: level.percent }
+/// A backup's request to its primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Request {
+    Evict(Selection),
+    RefuseKeys,
+}
+
+impl WireRequest {
+    pub(crate) fn new(request: Request, order: Order) -> Self {
+        let (rank, percent) = match request {
+            Request::Evict(Selection { rank, percent, is_bare_only: true }) => (BARE_ONLY + rank, percent),
+            Request::Evict(Selection { rank, percent, is_bare_only: false }) => (rank, percent),
+            Request::RefuseKeys => (REFUSE_KEYS, 0),
+        };
+        Self { order_and_rank: (order.reserve_bits << RANK_BITS) | rank, percent }
     }
 
-    pub(crate) fn level(self) -> Level {
-        Level { rank: self.order_and_rank % (1 << RANK_BITS), percent: self.percent }
+    pub(crate) fn request(self) -> Request {
+        let percent = self.percent;
+        match self.order_and_rank % (1 << RANK_BITS) {
+            REFUSE_KEYS => Request::RefuseKeys,
+            rank @ BARE_ONLY..REFUSE_KEYS => {
+                Request::Evict(Selection { rank: rank - BARE_ONLY, percent, is_bare_only: true })
+            }
+            rank => Request::Evict(Selection { rank, percent, is_bare_only: false }),
+        }
     }
 
     pub(crate) fn order(self) -> Order {
@@ -87,15 +118,26 @@ impl WireLevel {
     }
 }
 
-/// Selects the records above a rank, and a part of those at it.
+/// The measures with which a node gets back to its limit, in all its partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Level {
-    rank: u16,
-    percent: u8,
+    /// The records to evict, or `None` if all are held.
+    pub(crate) among_all: Option<Selection>,
+    /// The records to evict instead, while the bare logs exceed their share.
+    pub(crate) among_bare: Option<Selection>,
+    pub(crate) refuses_keys: bool,
 }
 
-impl Level {
-    pub(crate) const ALL: Self = Self { rank: LAST, percent: 100 };
+/// Selects the records above a rank, and a part of those at it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Selection {
+    rank: u16,
+    percent: u8,
+    is_bare_only: bool,
+}
+
+impl Selection {
+    pub(crate) const ALL: Self = Self { rank: LAST, percent: 100, is_bare_only: false };
 
     /// Returns the selected part of an `amount` of bytes or records at `rank`.
     fn part_of(self, rank: u16, amount: u64) -> u64 {
@@ -120,16 +162,42 @@ impl Amount {
         self.bytes += bytes;
     }
 
+    fn without(self, part: Self) -> Self {
+        Self { records: self.records - part.records, bytes: self.bytes - part.bytes }
+    }
+
     /// Returns the bytes that the eviction of the records frees at once.
     fn freed_bytes(self) -> u64 {
         Store::without_slots(self.bytes, self.records)
     }
 }
 
+/// The records of one rank.
+#[derive(Clone, Copy, Debug, Default)]
+struct Amounts {
+    all: Amount,
+    /// The part that belongs to bare logs.
+    bare: Amount,
+}
+
+impl Amounts {
+    fn add_record(&mut self, bytes: u64, is_bare: bool) {
+        self.all.add_record(bytes);
+        if is_bare {
+            self.bare.add_record(bytes);
+        }
+    }
+
+    fn among(self, selection: Selection) -> Amount {
+        if selection.is_bare_only { self.bare } else { self.all }
+    }
+}
+
 /// The amount at each rank in one store. Taking it visits every record, so it is kept until it is outdated.
 #[derive(Debug)]
 pub(crate) struct Census {
-    ranks: Box<[(u16, Amount)]>,
+    ranks: Box<[(u16, Amounts)]>,
+    held_bytes: u64,
     // The store's size and its last write at the time.
     bytes: u64,
     seq: u64,
@@ -145,13 +213,22 @@ impl Census {
         let ranking = Ranking::of(store, order, now);
         let mut ranks = vec![(LAST, ranking.last)];
         if ranking.expired.records > 0 {
-            ranks.push((EXPIRED, ranking.expired));
+            ranks.push((EXPIRED, Amounts { all: ranking.expired, bare: ranking.expired }));
         }
         for same in ranking.candidates.chunk_by(|one, next| one.rank == next.rank) {
-            let bytes = same.iter().map(|candidate| candidate.bytes).sum();
-            ranks.push((same[0].rank, Amount { records: same.len() as u64, bytes }));
+            let mut amounts = Amounts::default();
+            for candidate in same {
+                amounts.add_record(candidate.bytes, candidate.is_bare);
+            }
+            ranks.push((same[0].rank, amounts));
         }
-        Self { ranks: ranks.into(), bytes: store.record_heap_bytes(), seq: last_seq(store), taken_at: now }
+        Self {
+            ranks: ranks.into(),
+            held_bytes: ranking.held_bytes,
+            bytes: store.record_heap_bytes(),
+            seq: last_seq(store),
+            taken_at: now,
+        }
     }
 
     pub(crate) fn is_outdated(&self, store: &Store, now: Duration) -> bool {
@@ -164,11 +241,12 @@ impl Census {
         (size_of::<Self>() + size_of_val(&*self.ranks)) as u64
     }
 
-    pub(crate) fn selected_by(&self, level: Level) -> Amount {
+    pub(crate) fn selected_by(&self, selection: Selection) -> Amount {
         let mut sum = Amount::default();
-        for (rank, amount) in &self.ranks {
-            sum.records += level.part_of(*rank, amount.records);
-            sum.bytes += level.part_of(*rank, amount.bytes);
+        for (rank, amounts) in &self.ranks {
+            let amount = amounts.among(selection);
+            sum.records += selection.part_of(*rank, amount.records);
+            sum.bytes += selection.part_of(*rank, amount.bytes);
         }
         sum
     }
@@ -176,69 +254,100 @@ impl Census {
 
 /// The bytes at each rank in all replicas of a node.
 #[derive(Debug, Default)]
-pub(crate) struct Histogram(Vec<u64>);
+pub(crate) struct Histogram {
+    all: Vec<u64>,
+    bare: Vec<u64>,
+    held_bytes: u64,
+}
 
 impl Histogram {
     pub(crate) fn add(&mut self, census: &Census) {
-        for (rank, amount) in &census.ranks {
+        self.held_bytes += census.held_bytes;
+        for (rank, amounts) in &census.ranks {
             let rank = usize::from(*rank);
-            self.0.resize(self.0.len().max(rank + 1), 0);
-            self.0[rank] += amount.bytes;
+            for (by_rank, amount) in [(&mut self.all, amounts.all), (&mut self.bare, amounts.bare)] {
+                by_rank.resize(by_rank.len().max(rank + 1), 0);
+                by_rank[rank] += amount.bytes;
+            }
         }
     }
 
-    /// Returns the level that frees `bytes`, as far as `floor` bytes remain. Returns `None` if nothing may go.
+    /// Returns the level that frees `bytes`, as far as `floor` bytes remain, which is half of the memory for records.
+    /// Returns `None` if nothing may go.
     pub(crate) fn level(&self, bytes: u64, floor: u64) -> Option<Level> {
-        let total: u64 = self.0.iter().sum();
-        let mut needed = bytes.min(total.saturating_sub(floor));
+        let total: u64 = self.all.iter().sum();
+        let needed = bytes.min((total + self.held_bytes).saturating_sub(floor));
         if needed == 0 {
             return None;
         }
-        for (rank, &held) in self.0.iter().enumerate().rev() {
-            if held >= needed {
-                return Some(Level { rank: rank as u16, percent: (needed * 100).div_ceil(held) as u8 });
-            }
-            needed -= held;
-        }
-        None
+        let among_all = select(&self.all, needed.min(total), false);
+        let bare: u64 = self.bare.iter().sum();
+        let beyond_share = bare.saturating_sub(total - bare);
+        let among_bare = select(&self.bare, needed.min(beyond_share), true);
+        // Expired logs go first anyway.
+        let among_bare = among_bare.filter(|selection| selection.rank < REFUSE_KEYS - BARE_ONLY);
+        Some(Level { among_all, among_bare, refuses_keys: needed > total || self.held_bytes > floor / 2 * 3 })
     }
 }
 
-/// Returns the keys that `level` selects, or the first of them that take about `max_bytes`. The caller must delete them
-/// in its next write, which the store then treats as an eviction.
+/// Selects `needed` bytes, beginning at the highest rank.
+fn select(bytes_by_rank: &[u64], mut needed: u64, is_bare_only: bool) -> Option<Selection> {
+    if needed == 0 {
+        return None;
+    }
+    for (rank, &bytes) in bytes_by_rank.iter().enumerate().rev() {
+        if bytes >= needed {
+            let percent = (needed * 100).div_ceil(bytes) as u8;
+            return Some(Selection { rank: rank as u16, percent, is_bare_only });
+        }
+        needed -= bytes;
+    }
+    None
+}
+
+/// Returns the selected keys, or the first of them that take about `max_bytes`. The caller must delete them in its next
+/// write, which the store then treats as an eviction.
 pub(crate) fn plan(
     store: &mut Store,
-    level: Level,
+    selection: Selection,
     order: Order,
     max_bytes: u64,
     config: &CacheConfig,
     now: Duration,
 ) -> Vec<Term> {
-    let Ranking { expired, expired_keys, candidates, last, reserved_logs } = Ranking::of(store, order, now);
-    let expired_bytes = max_bytes.min(level.part_of(EXPIRED, expired.freed_bytes()));
-    let ranks = candidates.chunk_by(|one, next| one.rank == next.rank);
-    let count: u64 = ranks.map(|same| level.part_of(same[0].rank, same.len() as u64)).sum();
+    let mut ranking = Ranking::of(store, order, now);
+    if selection.is_bare_only {
+        ranking.candidates.retain(|candidate| candidate.is_bare);
+    }
+    let expired_bytes = max_bytes.min(selection.part_of(EXPIRED, ranking.expired.freed_bytes()));
+    let ranks = ranking.candidates.chunk_by(|one, next| one.rank == next.rank);
+    let count: u64 = ranks.map(|same| selection.part_of(same[0].rank, same.len() as u64)).sum();
     let mut keys = Vec::new();
     let mut budget = max_bytes - expired_bytes;
-    for candidate in candidates.iter().take(count as usize) {
+    for candidate in ranking.candidates.iter().take(count as usize) {
         if budget == 0 {
             break;
         }
         budget = budget.saturating_sub(Store::without_slots(candidate.bytes, 1));
         keys.push(Term::Bytes(Bytes::copy_from_slice(candidate.key)));
     }
-    let bytes = budget.min(level.part_of(LAST, last.freed_bytes()));
+    let bytes = budget.min(selection.part_of(LAST, ranking.last.among(selection).freed_bytes()));
     // The policy makes one choice for a write, so the last rank waits for the next.
     if expired_bytes > 0 {
-        let expired_keys = expired_keys.into_iter().map(Box::from).collect();
+        let expired_keys = owned(ranking.expired_keys);
         keys.extend(plan_expired(store, expired_bytes, &expired_keys));
     } else if bytes > 0 {
-        let reserved_logs = reserved_logs.into_iter().map(Box::from).collect();
-        let edits = edit_reserve::reserved_keys(store, last.bytes, config);
-        keys.extend(plan_last_rank(store, bytes, &edits, &reserved_logs));
+        let mut deferred = Deferred {
+            keys: edit_reserve::reserved_keys(store, ranking.last.all.bytes + ranking.held_bytes, config),
+            logs: if selection.is_bare_only { owned(ranking.long_logs) } else { VecSet::new() },
+            held_heads: owned(ranking.logs_with_keys),
+            reserved_heads: owned(ranking.reserved_logs),
+        };
+        keys.extend(plan_last_rank(store, bytes, &deferred));
         if keys.is_empty() {
             // Only large heads with small messages are left.
-            keys = plan_last_rank(store, bytes, &edits, &VecSet::new());
+            deferred.reserved_heads = VecSet::new();
+            keys = plan_last_rank(store, bytes, &deferred);
         }
     }
     if !keys.is_empty() {
@@ -247,46 +356,69 @@ pub(crate) fn plan(
     keys
 }
 
+fn owned<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> VecSet<Box<[u8]>> {
+    names.into_iter().map(Box::from).collect()
+}
+
 /// Chooses records among `expired_keys` that take `bytes`.
 fn plan_expired(store: &mut Store, bytes: u64, expired_keys: &VecSet<Box<[u8]>>) -> Vec<Term> {
-    store.plan_eviction_among(bytes, |key| match Kind::of(key) {
-        Kind::Message { .. } | Kind::Writer { .. } => Evictable::Never,
-        Kind::Last if expired_keys.contains(key) => Evictable::Now,
-        Kind::Last => Evictable::Later,
+    store.plan_eviction_among(bytes, |key| match Kind::of(key).0 {
+        Kind::Message | Kind::Writer { .. } | Kind::Key => Evictable::Never,
+        Kind::Head | Kind::Other if expired_keys.contains(key) => Evictable::Now,
+        Kind::Head | Kind::Other => Evictable::Later,
     })
 }
 
-/// Chooses records of the last rank that take `bytes`, apart from `deferred_keys` and the heads of `deferred_logs`.
-fn plan_last_rank(
-    store: &mut Store,
-    bytes: u64,
-    deferred_keys: &VecSet<Box<[u8]>>,
-    deferred_logs: &VecSet<Box<[u8]>>,
-) -> Vec<Term> {
-    let is_deferred_head = |key: &[u8]| {
-        postcard::from_bytes::<(bool, &[u8])>(key)
-            .is_ok_and(|(is_head, log)| is_head && deferred_logs.contains(log))
-    };
+/// The records of the last rank that a plan must leave.
+struct Deferred {
+    keys: VecSet<Box<[u8]>>,
+    /// The logs that keep all their records.
+    logs: VecSet<Box<[u8]>>,
+    // The logs that keep their heads.
+    held_heads: VecSet<Box<[u8]>>,
+    reserved_heads: VecSet<Box<[u8]>>,
+}
+
+/// Chooses records of the last rank that take `bytes`.
+fn plan_last_rank(store: &mut Store, bytes: u64, deferred: &Deferred) -> Vec<Term> {
     store.plan_eviction_among(bytes, |key| match Kind::of(key) {
-        Kind::Message { .. } | Kind::Writer { .. } => Evictable::Never,
-        Kind::Last if deferred_keys.contains(key) || is_deferred_head(key) => Evictable::Later,
-        Kind::Last => Evictable::Now,
-    })
-}
-
-enum Kind<'a> {
-    Message { log: &'a [u8] },
-    Writer { is_pinned: bool },
-    Last,
-}
-
-impl<'a> Kind<'a> {
-    fn of(key: &'a [u8]) -> Self {
-        match postcard::take_from_bytes::<(bool, &[u8], u32, u64)>(key) {
-            Ok(((false, log, Slot::MESSAGE, _), _)) => Self::Message { log },
-            Ok(((false, _, Slot::WRITER, _), mark)) => Self::Writer { is_pinned: !mark.is_empty() },
-            Ok(_) | Err(_) => Self::Last,
+        (Kind::Message | Kind::Writer { .. } | Kind::Key, _) => Evictable::Never,
+        (Kind::Head, log) if deferred.held_heads.contains(log) || deferred.reserved_heads.contains(log) => {
+            Evictable::Later
         }
+        (_, log) if deferred.keys.contains(key) || deferred.logs.contains(log) => Evictable::Later,
+        (Kind::Head | Kind::Other, _) => Evictable::Now,
+    })
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    Message,
+    Writer { is_pinned: bool },
+    Key,
+    Head,
+    Other,
+}
+
+impl Kind {
+    /// Returns the kind of a record, and the name of its log.
+    fn of(key: &[u8]) -> (Self, &[u8]) {
+        let Ok(((is_head, log, variant), fields)) = postcard::take_from_bytes::<(bool, &[u8], u32)>(key)
+        else {
+            return (Self::Other, &[]);
+        };
+        let kind = match variant {
+            _ if is_head => Self::Head,
+            Slot::MESSAGE => Self::Message,
+            Slot::KEY => Self::Key,
+            Slot::WRITER => {
+                let is_pinned =
+                    postcard::take_from_bytes::<u64>(fields).is_ok_and(|(_, mark)| !mark.is_empty());
+                Self::Writer { is_pinned }
+            }
+            _ => Self::Other,
+        };
+        (kind, log)
     }
 }
 
@@ -300,9 +432,12 @@ struct Candidate<'a> {
     offset: u64,
     /// True for the tombstone of a message.
     is_removed: bool,
+    /// True if its log has at most one message.
+    is_bare: bool,
 }
 
 /// The records of one store, without the reserves.
+#[derive(Default)]
 struct Ranking<'a> {
     /// The records of expired logs beyond their reserve.
     expired: Amount,
@@ -311,59 +446,87 @@ struct Ranking<'a> {
     /// In the order of their eviction.
     candidates: Vec<Candidate<'a>>,
     /// The records of the last rank.
-    last: Amount,
+    last: Amounts,
+    held_bytes: u64,
+    /// The logs that are not bare.
+    long_logs: BTreeSet<&'a [u8]>,
+    logs_with_keys: BTreeSet<&'a [u8]>,
     /// The log of each message in the reserve.
     reserved_logs: Vec<&'a [u8]>,
 }
 
 impl<'a> Ranking<'a> {
     fn of(store: &'a Store, order: Order, now: Duration) -> Self {
+        let mut ranking = Self::default();
         let mut messages = Vec::new();
         let mut writers = Vec::new();
-        let mut last = Amount::default();
-        // The records of a log are adjacent. Its messages so far are those from `log_start` on.
-        let mut current_log = None;
+        // The messages of a log are adjacent, and precede its other records. Those of `unranked_log` begin at `log_start`.
+        let mut unranked_log = None;
         let mut log_start = 0;
         let mut has_old_head = false;
         for (Pair { key, value, deadline }, bytes) in store.sized_pairs() {
-            let candidate = Candidate { key, bytes, rank: WRITERS, deadline, offset: 0, is_removed: false };
-            match Kind::of(key) {
-                Kind::Message { log } => {
-                    if current_log.replace(log) != Some(log) {
-                        rank_log(&mut messages[log_start..]);
-                        log_start = messages.len();
-                    }
+            let (kind, log) = Kind::of(key);
+            if let Some(ended) = unranked_log.take_if(|unranked| kind != Kind::Message || *unranked != log) {
+                if !rank_log(&mut messages[log_start..]) {
+                    ranking.long_logs.insert(ended);
+                }
+                log_start = messages.len();
+            }
+            let candidate = Candidate {
+                key,
+                bytes,
+                rank: WRITERS,
+                deadline,
+                offset: 0,
+                is_removed: false,
+                is_bare: false,
+            };
+            match kind {
+                Kind::Message => {
+                    unranked_log = Some(log);
                     let stored = postcard::from_bytes::<u64>(value).unwrap_or(0);
                     let is_removed = stored & Stored::REMOVED != 0;
                     messages.push(Candidate { offset: stored & !Stored::REMOVED, is_removed, ..candidate });
                 }
-                // Only a merge reads a pinned copy, so it goes before the records that a retry needs.
-                Kind::Writer { is_pinned: true } => writers.push(Candidate { deadline: None, ..candidate }),
-                Kind::Writer { is_pinned: false } => writers.push(candidate),
-                Kind::Last => {
-                    last.add_record(bytes);
+                Kind::Writer { is_pinned } => {
+                    // Only a merge reads a pinned copy, so it goes before the records that a retry needs.
+                    let deadline = if is_pinned { None } else { deadline };
+                    writers.push(Candidate {
+                        deadline,
+                        is_bare: !ranking.long_logs.contains(log),
+                        ..candidate
+                    });
+                }
+                Kind::Key => {
+                    ranking.logs_with_keys.insert(log);
+                    ranking.held_bytes += bytes;
+                }
+                Kind::Head if ranking.logs_with_keys.contains(log) => ranking.held_bytes += bytes,
+                Kind::Head | Kind::Other => {
+                    ranking.last.add_record(bytes, !ranking.long_logs.contains(log));
                     has_old_head |= expired::is_old_head(key, deadline, now);
                 }
             }
         }
         rank_log(&mut messages[log_start..]);
-        let (expired, expired_keys) =
-            if has_old_head { expired_beyond_reserve(store, order, now) } else { Default::default() };
-        last.records -= expired.records;
-        last.bytes -= expired.bytes;
-        let mut reserved_logs = Vec::new();
+        if has_old_head {
+            (ranking.expired, ranking.expired_keys) = expired_beyond_reserve(store, order, now);
+            let Amounts { all, bare } = ranking.last;
+            ranking.last = Amounts { all: all.without(ranking.expired), bare: bare.without(ranking.expired) };
+        }
         for candidates in [&mut messages, &mut writers] {
             candidates.sort_unstable_by_key(|it| (Reverse(it.rank), it.deadline, it.offset));
-            let mut reserve = last.bytes / RESERVE_DIVISOR;
+            let mut reserve = (ranking.last.all.bytes + ranking.held_bytes) / RESERVE_DIVISOR;
             while let Some(kept) = candidates.pop_if(|candidate| candidate.bytes <= reserve) {
                 reserve -= kept.bytes;
-                if let Kind::Message { log } = Kind::of(kept.key) {
-                    reserved_logs.push(log);
+                if let (Kind::Message, log) = Kind::of(kept.key) {
+                    ranking.reserved_logs.push(log);
                 }
             }
         }
         messages.append(&mut writers);
-        Self { expired, expired_keys, candidates: messages, last, reserved_logs }
+        ranking.candidates = messages;
+        ranking
     }
 }
 
@@ -384,7 +547,8 @@ fn expired_beyond_reserve(store: &Store, order: Order, now: Duration) -> (Amount
 }
 
 /// Ranks the messages of one log. The deadline tells their age, because the offsets restart when a head is lost.
-fn rank_log(messages: &mut [Candidate<'_>]) {
+/// Returns `true` if the log is bare.
+fn rank_log(messages: &mut [Candidate<'_>]) -> bool {
     messages.sort_by_key(|message| (message.deadline, message.offset));
     let mut size = 0;
     let mut base = 0;
@@ -395,6 +559,11 @@ fn rank_log(messages: &mut [Candidate<'_>]) {
             base = OLDER;
         }
     }
+    let is_bare = messages.first().is_none_or(|oldest| oldest.rank < OLDER);
+    for message in messages {
+        message.is_bare = is_bare;
+    }
+    is_bare
 }
 
 /// Returns the rank of a size. It is part of the wire format.
@@ -414,7 +583,7 @@ mod tests {
     fn the_newest_message_ranks_below_the_older_ones() {
         let mut messages =
             [(0, 1 << 20, false), (1, 1 << 20, false), (2, 100, true)].map(|(offset, bytes, is_removed)| {
-                Candidate { key: &[], bytes, rank: 0, deadline: None, offset, is_removed }
+                Candidate { key: &[], bytes, rank: 0, deadline: None, offset, is_removed, is_bare: false }
             });
         rank_log(&mut messages);
         assert_eq!(messages.map(|message| message.rank), [OLDER + 178, 162, 2]);
@@ -424,6 +593,6 @@ mod tests {
     #[test]
     fn golden_ranks() {
         assert_eq!([0, 1087, 1088, 2047, 2048, 1 << 20, u64::MAX].map(rank_of), [2, 2, 3, 17, 18, 162, 865]);
-        assert_eq!([OLDER, EXPIRED], [1024, 2047]);
+        assert_eq!([OLDER, BARE_ONLY, REFUSE_KEYS, EXPIRED], [1024, 1536, 2046, 2047]);
     }
 }
