@@ -13,10 +13,14 @@
 //! repeats a message.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_core::Stream;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
@@ -150,8 +154,7 @@ async fn subscribe(history: &History, group: &Group, start: Start) -> Option<Box
 /// Until the dispatcher has a position, and after it has ended, each follower reads by itself.
 async fn run_dispatcher(dispatcher: Arc<Dispatcher>, layer: Arc<Layer>, history: History, group: Group) {
     let Some(subscription) = subscribe(&history, &group, Start::Now).await else { return };
-    dispatcher.followers.lock().position = Some(subscription.position());
-    dispatcher.advanced.notify_waiters();
+    dispatcher.set_position(subscription.position());
     subscription_reader::run(subscription, Room { dispatcher: dispatcher.clone(), layer, group }).await;
     let followers = std::mem::take(&mut *dispatcher.followers.lock());
     drop(followers);
@@ -173,9 +176,18 @@ impl Audience for Room {
         let encoding = encode(&self.layer, &self.group, event);
         self.dispatcher.deliver(&self.group, &encoding, event.position());
     }
+
+    fn skip_to(&self, position: Position) {
+        self.dispatcher.set_position(position);
+    }
 }
 
 impl Dispatcher {
+    fn set_position(&self, position: Position) {
+        self.followers.lock().position = Some(position);
+        self.advanced.notify_waiters();
+    }
+
     /// Queues an event for the live followers, and pauses those that have no space.
     fn deliver(&self, group: &Group, encoding: &Encoding, position: Position) {
         let mut followers = self.followers.lock();
@@ -246,8 +258,27 @@ impl FollowTask {
             tokio::select! {
                 biased;
                 () = advanced => {}
-                event = subscription.recv() => self.push(&event?),
+                step = poll_fn(|context| self.poll_step(&mut subscription, context)) => step?,
             }
+        }
+    }
+
+    /// Queues the next event, or skips removed messages. Also completes if the queue is full, because the client's other
+    /// rooms may have filled it during the wait. Returns `None` if the subscription has ended.
+    fn poll_step(
+        &self,
+        subscription: &mut HistorySubscription,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<()>> {
+        let has_space = self.connection.update(|state, limits| state.has_space(Account::History, limits));
+        if !matches!(has_space, Ok(true)) {
+            return Poll::Ready(Some(()));
+        }
+        let position = subscription.position();
+        match Pin::new(&mut *subscription).poll_next(context) {
+            Poll::Ready(event) => Poll::Ready(event.map(|event| self.push(&event))),
+            Poll::Pending if subscription.position() == position => Poll::Pending,
+            Poll::Pending => Poll::Ready(Some(())),
         }
     }
 

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use tokio::sync::Notify;
 
-use crate::history::{HistoryEvent, HistorySubscription};
+use crate::history::{HistoryEvent, HistorySubscription, Position};
 use crate::runtime::sync::Mutex;
 
 /// The most deliveries that a waking thread makes itself.
@@ -21,6 +21,9 @@ pub(super) trait Audience: Send + Sync + 'static {
     fn len(&self) -> usize;
 
     fn deliver(&self, event: &HistoryEvent);
+
+    /// The subscription has reached `position` by skipping removed messages.
+    fn skip_to(&self, position: Position);
 }
 
 struct Reader<A> {
@@ -72,10 +75,12 @@ impl<A: Audience> Reader<A> {
             if deliveries >= budget {
                 break Progress::HasMore;
             }
+            let position = subscription.position();
             match subscription.poll_event(&mut Context::from_waker(waker)) {
                 Poll::Ready(Some(event)) => self.audience.deliver(&event),
                 Poll::Ready(None) => break Progress::Ended,
-                Poll::Pending => break Progress::Waiting,
+                Poll::Pending if subscription.position() == position => break Progress::Waiting,
+                Poll::Pending => self.audience.skip_to(subscription.position()),
             }
             deliveries += self.audience.len().max(1);
         };

@@ -239,3 +239,57 @@ async fn a_dispatcher_delivers_more_than_a_waking_thread_may() {
         }
     }
 }
+
+// Catches: a follower and a dispatcher that never meet, because one of them has skipped a removed message.
+#[tokio::test(start_paused = true)]
+async fn a_replay_whose_last_message_was_removed_ends_at_once() {
+    let (network, [a, b, _c]) = three_nodes(1).await;
+    let (writer, history) = (a.history("rooms").await.unwrap(), b.history("rooms").await.unwrap());
+    let sockets = default_sockets(&b);
+    for (room, is_seen_by_dispatcher) in [("seen", true), ("unseen", false)] {
+        let (mut other, client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+        client.follow(&history, room, Start::Now).await.unwrap();
+        writer.publish(room, "0").await.unwrap();
+        assert_eq!(other.events().await.len(), 2);
+        if !is_seen_by_dispatcher {
+            network.cut("a", "b");
+            network.cut("c", "b");
+            sleep(secs(5)).await;
+        }
+        let last = writer.publish(room, "1").await.unwrap();
+        sleep(millis(100)).await;
+        writer.remove(room, last).await.unwrap();
+        network.heal_all();
+        sleep(secs(5)).await;
+        assert_eq!(other.events().await.len(), usize::from(is_seen_by_dispatcher));
+
+        let history = history.clone();
+        let began = tokio::time::Instant::now();
+        let mut peer = Peer::served_by(&sockets, LARGE_BUFFER, async move |client| {
+            Ok(client.follow(&history, room, Start::Last(50)).await?)
+        });
+        assert_eq!(peer.event().await["type"], "following");
+        assert_eq!(number(&peer.event().await), 0);
+        assert_eq!(peer.close_code().await, 1000, "{room}");
+        assert!(began.elapsed() < secs(1), "{room}");
+    }
+}
+
+// Catches: rooms that all see space in the client's queue, and then each add a message to it.
+#[tokio::test(start_paused = true)]
+async fn a_stalled_client_that_resumes_in_many_rooms_queues_little() {
+    let (_network, nodes) = three_nodes(1).await;
+    let histories = futures_util::future::join_all(nodes.iter().map(|node| node.history("rooms"))).await;
+    let history = histories[0].as_ref().unwrap();
+    let rooms = Vec::from_iter((0..40).map(|room| room.to_string()));
+    for room in &rooms {
+        history.publish(room, numbered(0, 65_000)).await.unwrap();
+    }
+    let (mut peer, client) = Peer::connect(&default_sockets(&nodes[0]), SMALL_BUFFER).await;
+    let follows = rooms.iter().map(|room| client.follow(history, room, Start::Last(1)));
+    futures_util::future::try_join_all(follows).await.unwrap();
+    sleep(secs(1)).await;
+    let queued = metric(&nodes[0], "muster_websocket_queued_bytes");
+    assert!(queued < 400 << 10, "{queued}");
+    assert_eq!(peer.events().await.len(), 2 * rooms.len());
+}
