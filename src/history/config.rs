@@ -45,8 +45,9 @@ pub struct HistoryConfig {
     #[serde(with = "input::duration")]
     pub max_age: Duration,
     /// The most memory that all groups take on this node, replicas included. Beyond it, expired groups go first,
-    /// and then the largest groups lose their oldest messages. A group keeps its newest message while others have
-    /// several. Range: 2 MiB to 1 TiB. Default: 256 MiB.
+    /// and then the largest groups lose their oldest messages. Groups that are down to their newest message are
+    /// spared in up to half of it, and idempotency keys are [never evicted](crate::history#limits).
+    /// Range: 2 MiB to 1 TiB. Default: 256 MiB.
     #[serde(deserialize_with = "input::bytes")]
     pub max_memory: u64,
     /// The number of nodes that store each message. Range: 1 to 16. Default: 2, which survives one crash.

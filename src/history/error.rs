@@ -32,6 +32,13 @@ pub enum HistoryError {
         /// The limit in bytes.
         max: usize,
     },
+    /// A WebSocket user, or the HTTP API as a whole, has too many idempotency keys within their window. The call can
+    /// succeed once some have expired.
+    ///
+    /// The keys that come through one node share half of `max_memory`. A sender is refused while its own take more than
+    /// is left of that, so one sender gets a quarter of `max_memory`, and leaves as much to the others.
+    #[error("nothing was published: the sender has too many recent idempotency keys; try again later")]
+    TooManyKeys,
     /// A string is not a position.
     #[error(transparent)]
     MalformedPosition(#[from] ParsePositionError),
@@ -60,6 +67,7 @@ impl HistoryError {
         match self {
             Self::Join(error) => error.is_retryable(),
             Self::Cache(error) => error.is_retryable(),
+            Self::TooManyKeys => true,
             Self::Config(_)
             | Self::Name(_)
             | Self::PayloadTooLarge { .. }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::task::AbortHandle;
 
+use super::buffers::Buffers;
 use super::shared::Shared;
 use super::{checker, sweeper};
 use crate::cache::Cache;
@@ -22,6 +23,7 @@ pub(super) type Accepted = Arc<()>;
 
 #[derive(Default)]
 pub(crate) struct Histories {
+    pub(super) buffers: Arc<Buffers>,
     /// By the name of the history.
     sweepers: Mutex<VecMap<String, AbortHandle>>,
     /// By the name of the history.

@@ -16,11 +16,12 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep_until;
 
 use super::HistoryError;
+use super::buffers::Buffers;
 use super::checker::Checker;
 use super::feed::{Feed, Next};
 use super::notice::Notice;
 use super::shared::Shared;
-use crate::cache::operation::log::{LogPage, Mark};
+use crate::cache::operation::log::{Action, LogPage, Mark};
 use crate::cache::{CacheError, PartitionId};
 use crate::delivery::{Gap, Message};
 use crate::driver::member::Target;
@@ -56,6 +57,15 @@ struct State {
     joining: Vec<ExtentSender>,
     /// The reason why the task has ended.
     error: HistoryError,
+    /// The feed's part of the node's [`Buffers`].
+    counted_bytes: usize,
+}
+
+impl State {
+    fn report_size(&mut self, buffers: &Buffers) {
+        let bytes = self.feed.heap_bytes();
+        buffers.resize(std::mem::replace(&mut self.counted_bytes, bytes), bytes);
+    }
 }
 
 /// Returns the follower of `group`, and starts one if there is none.
@@ -72,7 +82,12 @@ pub(super) fn attach(shared: &Arc<Shared>, group: &Group) -> Arc<Follower> {
         shared: shared.clone(),
         group: group.clone(),
         partition: shared.partition_of(group),
-        state: Mutex::new(State { feed, joining: Vec::new(), error: CacheError::Stopped.into() }),
+        state: Mutex::new(State {
+            feed,
+            joining: Vec::new(),
+            error: CacheError::Stopped.into(),
+            counted_bytes: 0,
+        }),
         work: Notify::new(),
         abandoned: AtomicBool::new(false),
     });
@@ -178,17 +193,36 @@ impl Followed {
         let mut state = self.state.lock();
         let due = state.feed.poll_timeout(false);
         state.feed.handle_notice(notice, now);
+        state.report_size(&self.shared.buffers);
         let needs_task = state.feed.poll_timeout(false) < due || state.feed.waker_count() > MAX_WOKEN_INLINE;
         if needs_task {
             drop(state);
             self.work.notify_one();
-            return;
+        } else {
+            let wakers = state.feed.take_wakers();
+            drop(state);
+            for waker in wakers {
+                waker.wake();
+            }
         }
-        let wakers = state.feed.take_wakers();
+        self.shared.buffers.enforce();
+    }
+
+    /// Drops buffered messages until the feed takes at most `max_bytes`. Reports and returns its size.
+    pub(super) fn shrink_to(&self, max_bytes: usize) -> usize {
+        let mut state = self.state.lock();
+        let is_larger = state.feed.heap_bytes() > max_bytes;
+        if is_larger {
+            state.feed.shrink_to(max_bytes, self.shared.driver.now());
+        }
+        state.report_size(&self.shared.buffers);
+        let bytes = state.counted_bytes;
         drop(state);
-        for waker in wakers {
-            waker.wake();
+        if is_larger {
+            // A check may be due.
+            self.work.notify_one();
         }
+        bytes
     }
 
     /// Makes the task end.
@@ -207,6 +241,12 @@ impl Followed {
             waker.wake();
         }
         result
+    }
+}
+
+impl Drop for Followed {
+    fn drop(&mut self) {
+        self.shared.buffers.resize(self.state.lock().counted_bytes, 0);
     }
 }
 
@@ -295,7 +335,7 @@ impl Task {
         let Some(from) = state.feed.begin_read(needs_extent, self.inner.shared.driver.now()) else { return };
         self.joining = std::mem::take(&mut state.joining);
         let inner = self.inner.clone();
-        self.read = Some(Box::pin(async move { inner.shared.read(&inner.group, from).await }));
+        self.read = Some(Box::pin(async move { inner.shared.fetch(&inner.group, Action::Read(from)).await }));
     }
 
     /// Passes the result of a read to the feed and to the new subscribers. Fails only if the cache has stopped.
@@ -305,10 +345,13 @@ impl Task {
         let extent = match result {
             Ok(page) => {
                 let page = Arc::new(page);
-                self.inner.update(|State { feed, .. }| {
-                    feed.expire(now);
-                    feed.handle_page(&page, now);
+                let buffers = &self.inner.shared.buffers;
+                self.inner.update(|state| {
+                    state.feed.expire(now);
+                    state.feed.handle_page(&page, now);
+                    state.report_size(buffers);
                 });
+                buffers.enforce();
                 Ok(page)
             }
             Err(CacheError::Stopped | CacheError::Interrupted) => return Err(CacheError::Stopped.into()),

@@ -127,15 +127,23 @@
 //!    key or record of a removal left. A group that has only been read expires after ten minutes. The ones in most use,
 //!    such as those with subscribers, stay in up to a sixteenth of `max_memory`. Resuming in one of the others gives
 //!    `Lost`, and so does following it.
-//! 2. **The oldest messages of the largest groups**, until each group has only its newest message.
+//! 2. **The oldest messages of the largest groups**, until each group has only its newest message. This step spares
+//!    the groups with one message or none. While those take more than half of the memory, the next two steps apply to
+//!    them alone, so that a flood of new groups cannot empty the others.
 //! 3. **Those newest messages**, the largest first.
-//! 4. **Idempotency keys and whole groups**, once the remaining messages take less than an eighth as much memory as they
-//!    do. The records of removals and clears go with those. The latest ones that the other side of a split may need
-//!    stay, in up to a quarter of that memory for each kind. If a side has more of them, the heal can restore the earlier
-//!    ones' messages.
+//! 4. **Whole groups**, once the remaining messages take less than an eighth as much memory as they do. The records of
+//!    removals and clears go with those. The latest ones that the other side of a split may need stay, in up to a
+//!    quarter of that memory for each kind. If a side has more of them, the heal can restore the earlier ones' messages.
+//!
+//! **Idempotency keys** are not evicted, and neither is the head of a group that has one. A key takes about 250 bytes,
+//! plus twice its own length and that of the group's name. Once they take three quarters of a full node, the node's
+//! groups refuse new keys until some have expired. WebSocket clients and HTTP callers
+//! [each have a share](HistoryError::TooManyKeys), and are refused earlier.
 //!
 //! Apart from `max_memory`, a node buffers up to 1 MiB of recent messages for each group with local subscribers, and a
-//! subscriber that is behind holds one page of 256 KiB, which it may share. A page also lists the group's epochs, in
+//! subscriber that is behind holds one page of 256 KiB, which it may share. These buffers take up to 64 MiB for all
+//! histories of the node. Beyond that the largest shrink, and their subscribers read the history again. For them, a node
+//! fetches up to four pages at a time from each of a history's 64 partitions. A page also lists the group's epochs, in
 //! about 15 bytes each.
 //!
 //! Names of groups that begin with the bytes `\xffhistory\0`, and of caches that begin with `muster.history/`, are
@@ -177,7 +185,8 @@
 // `cache::operation::log` stores the messages, `publisher` appends and broadcasts them, and `follower` runs
 // one sans-IO `feed` per group, which each subscription reads with its own `cursor`. After a network split,
 // `sweeper` starts the merges. `checker` finds the feeds that have missed something, `edits` removes
-// messages, `pages` reads backwards, and `groups` lists the groups.
+// messages, `pages` reads ranges of them, and `groups` lists the groups. `buffers` limits the memory of all feeds,
+// and `key_budget` that of each sender's idempotency keys.
 //
 // Terms, beside those of `cache::operation::log`, such as mark, extent, edit and stamp:
 //
@@ -189,6 +198,7 @@
 //   messages, and its *follower*, or driver, is the task that runs its reads and timers. Its *identity* is the mark and
 //   the last edit that it has reached.
 // * A *round* compares a node's feeds with their logs. A *checkpoint* is a partition's version at its last comparison.
+mod buffers;
 mod checker;
 mod config;
 mod cursor;
@@ -202,6 +212,8 @@ mod follower;
 pub(crate) mod fuzz;
 mod groups;
 mod interval;
+#[cfg(any(feature = "websocket", feature = "http-api"))]
+mod key_budget;
 mod notice;
 mod pages;
 mod position;
@@ -233,6 +245,7 @@ pub use error::HistoryError;
 pub use event::{HistoryEvent, HistoryMessage, HistoryPage, Published, Reset, ResetCause, Start};
 pub(crate) use extension::Histories;
 pub use groups::HistoryGroups;
+pub(crate) use pages::Direction;
 pub use position::{ParsePositionError, Position};
 use shared::Shared;
 pub use subscription::HistorySubscription;
@@ -276,6 +289,7 @@ impl Muster {
         let shared = cache.attach(&new);
         let is_first_handle = Arc::ptr_eq(&shared, &new);
         if is_first_handle && let Some(histories) = self.driver().extension::<Histories>() {
+            histories.buffers.add_history(&shared);
             histories.start_sweeper(&shared);
             histories.serve(self.driver(), &config.name, &cache);
         }
@@ -346,7 +360,8 @@ impl History {
     /// whatever its payload. All callers share a group's keys, so a key must be unique among all senders.
     /// [`History::publish_if_new`] also tells which of the two has happened.
     ///
-    /// A retry can append again if the key, or the record of the node's last append, was evicted.
+    /// No key is evicted within its window. A node whose memory is full of keys [refuses](crate::history#limits) new
+    /// ones instead, with a retryable error.
     ///
     /// # Errors
     /// Returns [`HistoryError::KeyLength`] unless the key has 1 to [`MAX_KEY_LEN`] bytes, and otherwise the
@@ -445,33 +460,7 @@ impl History {
         start: Start,
         limit: usize,
     ) -> Result<HistoryPage, HistoryError> {
-        let group = group.into();
-        let tag = coop::spend_on_error(self.0.check(&group, start)).await?;
-        let from = if let Start::After(position) = start { position.mark.next() } else { u64::MAX };
-        let mut page = self.0.read_at_most(&group, from, limit as u64).await?;
-        let mut cursor = Cursor::new(start, tag, &page, self.0.config.rules);
-        let mut reset = None;
-        let mut messages = Vec::new();
-        let mut next = cursor.position();
-        // Messages that arrive meanwhile are left to the next call, so the retention limits bound the result.
-        let last = page.extent.last;
-        while messages.len() < limit {
-            match cursor.next_in(&page) {
-                Some(HistoryEvent::Message(message)) => messages.push(message),
-                Some(HistoryEvent::Reset(_)) if !messages.is_empty() => break,
-                Some(HistoryEvent::Reset(new)) => reset = Some(new.following(reset)),
-                None if cursor.mark().offset >= last.min(page.extent.last) => {
-                    next = cursor.position();
-                    break;
-                }
-                None => {
-                    let wanted = (limit - messages.len()) as u64;
-                    page = self.0.read_at_most(&group, cursor.mark().next(), wanted).await?;
-                }
-            }
-            next = cursor.position();
-        }
-        Ok(HistoryPage { reset, messages, next, has_more: next.mark != page.extent.end() })
+        pages::read(&self.0, &group.into(), Direction::From(start), limit, None).await
     }
 
     /// Reads up to `limit` messages of `group` that directly precede the one at `position`, oldest first.
@@ -493,9 +482,7 @@ impl History {
         position: Position,
         limit: usize,
     ) -> Result<HistoryPage, HistoryError> {
-        let group = group.into();
-        coop::spend_on_error(self.0.check(&group, Start::After(position))).await?;
-        Ok(pages::read_before(&self.0, &group, position, limit).await?)
+        pages::read(&self.0, &group.into(), Direction::Before(position), limit, None).await
     }
 
     /// Returns a stream of the groups that have been published to, on any node.
@@ -558,6 +545,44 @@ impl History {
         let group = group.into();
         coop::spend_on_error(self.0.check(&group, Start::Now)).await?;
         edits::apply(&self.0, group, Edit::Clear(random_seed())).await.map(drop)
+    }
+}
+
+// The calls of the layers that serve clients, which limit what one of those can make the node hold.
+impl History {
+    /// Reads like [`History::read`] or [`History::read_before`]. Fails with [`CacheError::TooLarge`] as soon as the
+    /// payloads exceed `max_bytes`.
+    #[cfg(feature = "http-api")]
+    pub(crate) async fn read_within(
+        &self,
+        group: &Group,
+        direction: Direction,
+        limit: usize,
+        max_bytes: usize,
+    ) -> Result<HistoryPage, HistoryError> {
+        pages::read(&self.0, group, direction, limit, Some(max_bytes)).await
+    }
+
+    /// Publishes like [`History::publish_if_new`], unless `sender` has used up its share of the memory for keys.
+    #[cfg(any(feature = "websocket", feature = "http-api"))]
+    pub(crate) async fn publish_as(
+        &self,
+        sender: &[u8],
+        group: Group,
+        key: &[u8],
+        payload: Bytes,
+    ) -> Result<Published, HistoryError> {
+        let charge = self.0.keys.lock().charge(sender, &group, key, self.0.driver.now());
+        let charge = coop::spend_on_error(charge.ok_or(HistoryError::TooManyKeys)).await?;
+        let result = self.publish_if_new(group, key, payload).await;
+        let may_be_stored = match &result {
+            Ok(published) => !published.is_repeat,
+            Err(error) => error.applied() != crate::cache::Applied::No,
+        };
+        if !may_be_stored {
+            self.0.keys.lock().refund(charge);
+        }
+        result
     }
 }
 

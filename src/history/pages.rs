@@ -1,30 +1,124 @@
-//! Reading a group's stored messages backwards. It uses only forward reads.
+//! Reading a range of a group's stored messages, forwards or backwards. Both use only forward reads.
 
 use std::ops::Range;
 
+use bytes::Bytes;
+
+use super::cursor::Cursor;
+use super::position::Tag;
 use super::rules::Mutation;
 use super::shared::Shared;
-use super::{HistoryMessage, HistoryPage, Position, Reset, ResetCause};
+use super::{HistoryError, HistoryEvent, HistoryMessage, HistoryPage, Position, Reset, ResetCause, Start};
 use crate::cache::CacheError;
-use crate::cache::operation::log::{BATCH_LEN, Extent};
+use crate::cache::operation::log::{Action, BATCH_LEN, Extent, LogPage};
+use crate::runtime::coop;
 use crate::types::Group;
 
-/// Returns the last `limit` messages before `before`.
-pub(super) async fn read_before(
+/// The side of a group from which a read takes its messages.
+#[derive(Clone, Copy)]
+pub(crate) enum Direction {
+    From(Start),
+    Before(Position),
+}
+
+/// Fetches the pages of one read.
+struct Reader<'a> {
+    shared: &'a Shared,
+    group: &'a Group,
+    max_bytes: Option<usize>,
+    fetched_bytes: usize,
+}
+
+impl Reader<'_> {
+    /// Reads one page with up to `limit` messages, from the offset `from`.
+    async fn fetch(&mut self, from: u64, limit: u64) -> Result<LogPage, CacheError> {
+        let read = Action::ReadAtMost { from, limit };
+        let Some(max_bytes) = self.max_bytes else { return self.shared.call(self.group, read).await };
+        let page = self.shared.fetch(self.group, read).await?;
+        self.fetched_bytes += page.payloads.iter().map(Bytes::len).sum::<usize>();
+        if self.fetched_bytes > max_bytes {
+            return Err(CacheError::TooLarge {
+                what: "the payloads of a page in bytes".into(),
+                given: self.fetched_bytes as u64,
+                max: max_bytes as u64,
+                option: "limit".into(),
+            });
+        }
+        Ok(page)
+    }
+}
+
+/// Reads up to `limit` messages. With `max_bytes`, the read counts among the node's fetches, and fails with
+/// [`CacheError::TooLarge`] as soon as its payloads exceed that size.
+pub(super) async fn read(
     shared: &Shared,
     group: &Group,
+    direction: Direction,
+    limit: usize,
+    max_bytes: Option<usize>,
+) -> Result<HistoryPage, HistoryError> {
+    let reader = Reader { shared, group, max_bytes, fetched_bytes: 0 };
+    match direction {
+        Direction::From(start) => {
+            let tag = coop::spend_on_error(shared.check(group, start)).await?;
+            Ok(read_from(reader, start, tag, limit).await?)
+        }
+        Direction::Before(position) => {
+            coop::spend_on_error(shared.check(group, Start::After(position))).await?;
+            Ok(read_before(reader, position, limit).await?)
+        }
+    }
+}
+
+/// Returns the first `limit` messages from `start` on.
+async fn read_from(
+    mut reader: Reader<'_>,
+    start: Start,
+    tag: Tag,
+    limit: usize,
+) -> Result<HistoryPage, CacheError> {
+    let from = if let Start::After(position) = start { position.mark.next() } else { u64::MAX };
+    let mut page = reader.fetch(from, limit as u64).await?;
+    let mut cursor = Cursor::new(start, tag, &page, reader.shared.config.rules);
+    let mut reset = None;
+    let mut messages = Vec::new();
+    let mut next = cursor.position();
+    // Messages that arrive meanwhile are left to the next call, so the retention limits bound the result.
+    let last = page.extent.last;
+    while messages.len() < limit {
+        match cursor.next_in(&page) {
+            Some(HistoryEvent::Message(message)) => messages.push(message),
+            Some(HistoryEvent::Reset(_)) if !messages.is_empty() => break,
+            Some(HistoryEvent::Reset(new)) => reset = Some(new.following(reset)),
+            None if cursor.mark().offset >= last.min(page.extent.last) => {
+                next = cursor.position();
+                break;
+            }
+            None => {
+                let wanted = (limit - messages.len()) as u64;
+                page = reader.fetch(cursor.mark().next(), wanted).await?;
+            }
+        }
+        next = cursor.position();
+    }
+    Ok(HistoryPage { reset, messages, next, has_more: next.mark != page.extent.end() })
+}
+
+/// Returns the last `limit` messages before `before`.
+async fn read_before(
+    mut reader: Reader<'_>,
     before: Position,
     limit: usize,
 ) -> Result<HistoryPage, CacheError> {
     let mut end = before.offset();
-    if shared.config.rules.breaks(Mutation::OverlappingPages) {
+    if reader.shared.config.rules.breaks(Mutation::OverlappingPages) {
         end = end.saturating_add(1);
     }
     let mut span = limit.min(BATCH_LEN) as u64;
     let mut newest_first = Vec::new();
     loop {
         let from = end.saturating_sub(span).max(1);
-        let RangeRead { extent, first, messages } = read_range(shared, group, before, from..end).await?;
+        let RangeRead { extent, first, messages } = read_range(&mut reader, before, from..end).await?;
         let at = |offset| Position { mark: extent.mark_near(offset), ..before };
         if !extent.may_contain(before.mark) {
             let reset = Reset { cause: ResetCause::Lost, position: at(extent.last) };
@@ -66,8 +160,7 @@ struct RangeRead {
 
 /// Reads `offsets`. Stops early if `before` turns out not to be part of the log's history.
 async fn read_range(
-    shared: &Shared,
-    group: &Group,
+    reader: &mut Reader<'_>,
     before: Position,
     offsets: Range<u64>,
 ) -> Result<RangeRead, CacheError> {
@@ -75,7 +168,7 @@ async fn read_range(
     let mut next = offsets.start;
     let mut messages = Vec::new();
     loop {
-        let page = shared.read_at_most(group, next, offsets.end.saturating_sub(next)).await?;
+        let page = reader.fetch(next, offsets.end.saturating_sub(next)).await?;
         if page.start > next && !offsets.is_empty() {
             first = page.start;
             messages = Vec::new();

@@ -8,10 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
+use super::buffers::Buffers;
 use super::checker::Checker;
+use super::extension::Histories;
 use super::follower::Follower;
+#[cfg(any(feature = "websocket", feature = "http-api"))]
+use super::key_budget::KeyBudget;
 use super::notice::{Notice, broadcast};
 use super::position::Tag;
 use super::queues::Queues;
@@ -27,6 +31,9 @@ use crate::types::Group;
 const GROUP_PREFIX: &[u8] = b"\xffhistory\0";
 /// The pause before a failed call is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The most pages that a node fetches from one partition at once for its subscribers and HTTP callers. With a limit for
+/// all partitions together, the reads of an unavailable one would hold up the others.
+const FETCHES_PER_PARTITION: usize = 4;
 
 pub(super) struct Shared {
     pub(super) driver: Arc<Driver>,
@@ -34,6 +41,11 @@ pub(super) struct Shared {
     pub(super) config: HistoryConfig,
     pub(super) queues: Mutex<Queues>,
     pub(super) followers: Mutex<HashMap<Group, Weak<Follower>>>,
+    pub(super) buffers: Arc<Buffers>,
+    #[cfg(any(feature = "websocket", feature = "http-api"))]
+    pub(super) keys: Mutex<KeyBudget>,
+    /// By partition. One permit is one page.
+    fetches: Box<[Semaphore]>,
     /// Tells the checker that notices of any group may be missing.
     pub(super) disturbed: Notify,
     checker: Mutex<Weak<Checker>>,
@@ -44,7 +56,12 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn new(driver: Arc<Driver>, cache: Cache, config: HistoryConfig) -> Self {
+        let histories = driver.extension::<Histories>();
         Self {
+            buffers: histories.map(|histories| histories.buffers.clone()).unwrap_or_default(),
+            #[cfg(any(feature = "websocket", feature = "http-api"))]
+            keys: Mutex::new(KeyBudget::new(&config, random_seed())),
+            fetches: (0..cache.config().partitions).map(|_| Semaphore::new(FETCHES_PER_PARTITION)).collect(),
             driver,
             cache,
             config,
@@ -99,19 +116,21 @@ impl Shared {
         name.as_slice().into()
     }
 
-    /// Reads one page of the group's log, from the offset `from`, with retries.
-    pub(super) async fn read(&self, group: &Group, from: u64) -> Result<LogPage, CacheError> {
-        self.call(group, Action::Read(from)).await
-    }
-
-    /// Like [`Shared::read`], for a reader that wants only `limit` messages.
-    pub(super) async fn read_at_most(
-        &self,
-        group: &Group,
-        from: u64,
-        limit: u64,
-    ) -> Result<LogPage, CacheError> {
-        self.call(group, Action::ReadAtMost { from, limit }).await
+    /// Runs a read like [`Shared::call`], but first waits until its partition has space for another page in flight.
+    pub(super) async fn fetch(&self, group: &Group, read: Action) -> Result<LogPage, CacheError> {
+        let deadline = self.driver.now() + self.config.timeout;
+        let has_payloads =
+            !matches!(read, Action::Read(u64::MAX) | Action::ReadAtMost { from: u64::MAX, .. });
+        let command = self.command(group, read);
+        let partition = command.partition(self.cache.config());
+        let _permit = match self.fetches.get(partition.get() as usize) {
+            Some(fetches) if has_payloads => {
+                let permit = Box::pin(tokio::time::timeout(self.config.timeout, fetches.acquire())).await;
+                Some(permit.map_err(|_| CacheError::Timeout { applied: Applied::No })?)
+            }
+            Some(_) | None => None,
+        };
+        self.complete(group, command, deadline, None).await
     }
 
     pub(super) fn command(&self, group: &Group, action: Action) -> LogCommand {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::cache::operation::log::{LogPage, Mark};
 
-/// The size limit of a window. It keeps its newest message in any case.
+/// The size limit of a window, unless it has only one message.
 pub(super) const WINDOW_BYTES: usize = 1 << 20;
 
 /// Returns the bytes that a buffered message counts for.
@@ -60,6 +60,10 @@ impl Window {
         self.messages.back().map_or(self.start, |last| last.mark)
     }
 
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.bytes + (self.messages.capacity() - self.messages.len()) * size_of::<Buffered>()
+    }
+
     /// Returns the number of messages up to and including `mark`, if that is the window's start or one of its messages.
     fn count_through(&self, mark: Mark) -> Option<usize> {
         let count = usize::try_from(mark.offset.checked_sub(self.start.offset)?).ok()?;
@@ -94,6 +98,14 @@ impl Window {
         if self.messages.is_empty() {
             self.messages.shrink_to_fit();
         }
+    }
+
+    /// Drops the oldest messages, and if necessary all, until the window takes at most `max_bytes`.
+    pub(super) fn shrink_to(&mut self, max_bytes: usize) {
+        while self.bytes > max_bytes {
+            self.pop();
+        }
+        self.messages.shrink_to_fit();
     }
 
     fn pop(&mut self) {

@@ -176,6 +176,7 @@ impl From<HistoryError> for Failure {
             | HistoryError::ForeignPosition { .. } => Kind::Malformed,
             HistoryError::PayloadTooLarge { .. } => Kind::TooLarge,
             HistoryError::Config(_)
+            | HistoryError::TooManyKeys
             | HistoryError::Superseded
             | HistoryError::Join(_)
             | HistoryError::Cache(_) => Kind::Unavailable,

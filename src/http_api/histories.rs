@@ -3,6 +3,7 @@
 use axum::http::HeaderValue;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::accepted;
@@ -11,15 +12,23 @@ use super::data::Data;
 use super::failure::{Failure, Kind};
 use super::history_batch::{self, Message};
 use super::messages::Limits;
+use super::pages::{self, Pages};
 use super::query::Query;
-use crate::Muster;
-use crate::history::{History, HistoryError, HistoryMessage, MAX_PAYLOAD_LEN, Position, Published, Start};
+use crate::cache::CacheError;
+use crate::history::{
+    Direction, History, HistoryError, HistoryPage, MAX_PAYLOAD_LEN, Position, Published, Start,
+};
+use crate::{Group, Muster};
 
 const CONCURRENT_PUBLISHES: usize = 256;
 /// The memory that a running publish takes, apart from its payload.
 const PUBLISH_BYTES: usize = 4 << 10;
 /// The memory that a batch's message and its entry in the answer take, apart from its bytes.
 const MESSAGE_BYTES: usize = 1 << 10;
+/// A page's reservation grows from 64 KiB to 1 MiB, to 16 MiB, and then to the whole budget.
+const RESERVATION_GROWTH: usize = 16;
+/// All callers count as one sender of idempotency keys. The name is not UTF-8, so no WebSocket user has it.
+const SENDER: &[u8] = b"\xffhttp";
 
 pub(super) struct Histories {
     muster: Muster,
@@ -64,22 +73,30 @@ impl Histories {
         accepted::finish(&self.muster, share, publish_all(history, batch)).await
     }
 
-    pub(super) async fn read(&self, query: &Query) -> Result<Value, Failure> {
-        let group = query.one("group")?;
+    /// Reads a page within the budget. Its size is not known beforehand, so the read starts again with a larger
+    /// reservation whenever it exceeds one.
+    pub(super) async fn read(&self, query: &Query, pages: &Pages) -> Result<Bytes, Failure> {
+        let group = Group::from(query.one("group")?);
         let limit = query.limit()?;
         let history = self.find(query)?;
-        let page = match (position(query, "after")?, position(query, "before")?) {
-            (None, None) => history.read(group, Start::Last(limit), limit).await?,
-            (Some(after), None) => history.read(group, Start::After(after), limit).await?,
-            (None, Some(before)) => history.read_before(group, before, limit).await?,
+        let direction = match (position(query, "after")?, position(query, "before")?) {
+            (None, None) => Direction::From(Start::Last(limit)),
+            (Some(after), None) => Direction::From(Start::After(after)),
+            (None, Some(before)) => Direction::Before(before),
             (Some(_), Some(_)) => return Err(Failure::new(Kind::Malformed, "pass either after or before")),
         };
-        let mut answer = json!({ "next": page.next, "has_more": page.has_more });
-        answer["messages"] = page.messages.iter().map(stored_message).collect();
-        if let Some(reset) = page.reset {
-            answer["reset"] = reset.cause().to_string().into();
+        let mut bytes = pages::FREE_BYTES;
+        loop {
+            let reservation = pages.reserve(bytes).await?;
+            // The payloads get half of a reservation, and their encoding the other.
+            let max_bytes = if bytes < pages::BUDGET_BYTES { bytes / 2 } else { usize::MAX };
+            match history.read_within(&group, direction, limit, max_bytes).await {
+                Err(HistoryError::Cache(CacheError::TooLarge { .. })) if max_bytes < usize::MAX => {
+                    bytes *= RESERVATION_GROWTH;
+                }
+                page => return reservation.into_body(&Page::of(&page?)),
+            }
         }
-        Ok(answer)
     }
 }
 
@@ -88,7 +105,7 @@ async fn publish(history: &History, message: Message) -> Result<Value, HistoryEr
     let Some(key) = key else {
         return Ok(json!({ "position": history.publish(group, payload).await?, "repeat": false }));
     };
-    let Published { position, is_repeat, .. } = history.publish_if_new(group, key, payload).await?;
+    let Published { position, is_repeat, .. } = history.publish_as(SENDER, group, &key, payload).await?;
     Ok(json!({ "position": position, "repeat": is_repeat }))
 }
 
@@ -115,10 +132,32 @@ fn position(query: &Query, name: &str) -> Result<Option<Position>, Failure> {
     Ok(Some(position))
 }
 
-fn stored_message(message: &HistoryMessage) -> Value {
-    let mut object = json!({ "position": message.position(), "payload": Data(message.payload()[..].into()) });
-    if let Some(former) = message.former_position() {
-        object["former"] = json!(former);
+/// The answer to a read. It borrows the payloads, so that they are copied only into the body.
+#[derive(Serialize)]
+struct Page<'a> {
+    has_more: bool,
+    messages: Vec<StoredMessage<'a>>,
+    next: Position,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reset: Option<String>,
+}
+
+#[derive(Serialize)]
+struct StoredMessage<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    former: Option<Position>,
+    payload: Data<'a>,
+    position: Position,
+}
+
+impl<'a> Page<'a> {
+    fn of(page: &'a HistoryPage) -> Self {
+        let messages = page.messages.iter().map(|message| StoredMessage {
+            former: message.former_position(),
+            payload: Data(message.payload()[..].into()),
+            position: message.position(),
+        });
+        let reset = page.reset.map(|reset| reset.cause().to_string());
+        Self { has_more: page.has_more, messages: messages.collect(), next: page.next, reset }
     }
-    object
 }

@@ -21,9 +21,9 @@
 //! A payload can have [`Muster::max_payload_len`] bytes. A batch can have twice that, and at least 4 MiB. A body must
 //! arrive within 30 s. All unfinished requests together can take 128 MiB, or the size of two batches if that is more;
 //! further requests get status 503. That figure covers their bodies and the messages that wait to be sent, but not the
-//! HTTP server's buffers. History pages above 64 KiB have another 64 MiB until their callers have read them, and further
-//! ones get status 503 too. A page is not counted while the node fetches it, when it has at most the history's
-//! `max_bytes`.
+//! HTTP server's buffers. Pages and lists above 64 KiB have another 64 MiB until their callers have read them, and
+//! further ones get status 503 too. A history's page counts from before the node fetches it, and waits up to 5 s for its
+//! share. A node fetches 64 lists of groups or of presence at a time.
 //!
 //! A message can have 100,000 groups. Their names, with 3 bytes more for each, must fit in 32 KiB plus what the payload
 //! leaves of its limit. A batch for a history can have 10,000 messages, and a request can count the members of 10,000
@@ -47,7 +47,6 @@ mod histories;
 #[cfg(feature = "history")]
 mod history_batch;
 mod messages;
-#[cfg(feature = "history")]
 mod pages;
 mod query;
 mod routes;

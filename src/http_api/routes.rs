@@ -15,7 +15,6 @@ use super::broadcasts::Broadcasts;
 use super::failure::{Failure, Kind, json_line, json_response};
 #[cfg(feature = "history")]
 use super::histories::Histories;
-#[cfg(feature = "history")]
 use super::pages::Pages;
 use super::query::Query;
 use super::{Access, groups};
@@ -90,7 +89,6 @@ pub(super) struct Routes {
     broadcasts: Broadcasts,
     #[cfg(feature = "history")]
     histories: Histories,
-    #[cfg(feature = "history")]
     pages: Pages,
 }
 
@@ -102,7 +100,6 @@ impl Routes {
             broadcasts: Broadcasts::new(muster.clone()),
             #[cfg(feature = "history")]
             histories: Histories::new(muster.clone()),
-            #[cfg(feature = "history")]
             pages: Pages::new(),
             muster,
         }
@@ -163,18 +160,19 @@ impl Routes {
             #[cfg(feature = "history")]
             Call::PublishBatch => self.histories.batch(&query, body, share).await.map(warn_of_key),
             #[cfg(feature = "history")]
-            Call::ReadHistory => return self.pages.admit(json_line(&self.histories.read(&query).await?)),
+            Call::ReadHistory => return self.histories.read(&query, &self.pages).await,
             Call::Count => {
                 let members = self.muster.member_count(query.one("group")?).await?;
                 Ok(json!({ "count": members.count, "missing": members.missing }))
             }
-            Call::Groups => groups::list(&self.muster, &query).await,
+            Call::Groups => return self.pages.list(groups::list(&self.muster, &query)).await,
             #[cfg(feature = "presence")]
-            Call::Presence => self.list_presence(&query).await,
+            Call::Presence => return self.pages.list(self.list_presence(&query)).await,
             #[cfg(feature = "presence")]
             Call::CountPresence => {
-                let count = self.muster.presence(query.one("group")?).count().await?;
-                Ok(json!(count))
+                // A count fetches the entries too.
+                let count = async { Ok(json!(self.muster.presence(query.one("group")?).count().await?)) };
+                return self.pages.list(count).await;
             }
             Call::Remove => {
                 let removal =

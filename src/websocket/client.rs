@@ -310,7 +310,8 @@ impl ClientHandle {
     ///
     /// # Errors
     /// [`ClientError::Removed`], or [`ClientError::History`] for the errors of [`History::publish_once`]. The key must
-    /// not be empty, and can have 254 bytes together with `sender`.
+    /// not be empty, and can have 254 bytes together with `sender`. A sender whose keys exceed its share of the
+    /// history's memory gets [`HistoryError::TooManyKeys`], which is retryable.
     #[cfg(feature = "history")]
     pub async fn publish_once(
         &self,
@@ -327,7 +328,7 @@ impl ClientHandle {
             let max = crate::history::MAX_KEY_LEN.saturating_sub(sender.len() + 1);
             return Err(HistoryError::KeyLength { given: key.len(), max }.into());
         }
-        Box::pin(history.publish_once(group, scoped_key, payload)).await?;
+        Box::pin(history.publish_as(sender.as_bytes(), group, &scoped_key, payload.into())).await?;
         Ok(())
     }
 

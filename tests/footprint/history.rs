@@ -4,9 +4,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use allocation_counter::{AllocationInfo, measure};
+use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_router::Muster;
-use muster_router::history::{History, HistoryEvent, HistorySubscription, ResetCause, Start};
+use muster_router::history::{History, HistoryConfig, HistoryEvent, HistorySubscription, ResetCause, Start};
 use muster_router::transport::memory::Network;
 use tokio::runtime::Runtime;
 use tokio::time::sleep;
@@ -129,4 +130,66 @@ fn groups_whose_messages_have_expired_take_little() {
         assert!(matches!(current.recv().await, Some(HistoryEvent::Message(next)) if next.payload() == "again"));
         assert!(matches!(behind.recv().await, Some(HistoryEvent::Reset(reset)) if reset.cause() == ResetCause::Trimmed));
     });
+}
+
+/// Returns a node with two histories that keep one message of a group, so that they take little memory themselves.
+fn lone_node() -> (Runtime, Muster, [History; 2]) {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let node = runtime.block_on(Muster::builder("s").transport(Network::new().node("a")).start()).unwrap();
+    let open = |name| runtime.block_on(node.history(HistoryConfig::new(name).max_messages(1))).unwrap();
+    let histories = ["g", "h"].map(open);
+    (runtime, node, histories)
+}
+
+// Catches: windows that are limited only one by one, or only for each history.
+#[test]
+fn the_windows_of_a_node_share_64_mib() {
+    let (runtime, _node, histories) = lone_node();
+    let large = Bytes::from(vec![0; 65_000]);
+    let mut subscriptions = Vec::new();
+    let heap = measure(|| {
+        runtime.block_on(async {
+            for (number, history) in histories.iter().cycle().take(150).enumerate() {
+                let mut subscription = history.subscribe(number.to_string(), Start::Now).await.unwrap();
+                for _ in 0..17 {
+                    let position = history.publish(number.to_string(), large.clone()).await.unwrap();
+                    let event = subscription.recv().await;
+                    assert!(matches!(event, Some(HistoryEvent::Message(it)) if it.position() == position));
+                }
+                subscriptions.push(subscription);
+            }
+        });
+    });
+    let stored: u64 = histories.iter().map(|history| history.stats().memory_bytes).sum();
+    println!("{} MiB, of which {} MiB are stored", heap.bytes_max >> 20, stored >> 20);
+    assert!(heap.bytes_max <= stored + (66 << 20));
+}
+
+// Catches: a page for each subscriber that is behind, without a limit; a subscriber that skips a dropped page.
+#[test]
+fn subscribers_that_are_behind_share_the_same_budget() {
+    let (runtime, node, _) = lone_node();
+    let history = runtime.block_on(node.history("long")).unwrap();
+    let large = Bytes::from(vec![0; 65_000]);
+    let publish = |number: u64| history.publish((number % 4).to_string(), large.clone());
+    runtime.block_on(join_all((0..4 * 125).map(publish)));
+    let mut subscriptions = Vec::new();
+    let heap = measure(|| {
+        runtime.block_on(async {
+            for number in 0..480 {
+                let start = Start::Last(125 - number / 4);
+                let mut subscription = history.subscribe((number % 4).to_string(), start).await.unwrap();
+                subscription.recv().await.unwrap();
+                subscriptions.push(subscription);
+            }
+        });
+    });
+    println!("{} MiB", heap.bytes_max >> 20);
+    assert!(heap.bytes_max <= 66 << 20);
+    for subscription in &mut subscriptions {
+        let offset = subscription.position().offset();
+        let event = runtime.block_on(subscription.recv());
+        assert!(matches!(event, Some(HistoryEvent::Message(it)) if it.position().offset() == offset + 1));
+    }
 }

@@ -20,6 +20,10 @@ impl EarlyBatches {
         self.batches.is_empty()
     }
 
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.bytes >= WINDOW_BYTES
     }

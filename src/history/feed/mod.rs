@@ -109,6 +109,12 @@ impl Feed {
         self.end().map(|end| end.with_stamp(self.stamp))
     }
 
+    /// Returns the memory of the buffered messages.
+    pub(super) fn heap_bytes(&self) -> usize {
+        let window_bytes = self.window.as_ref().map_or(0, Window::heap_bytes);
+        window_bytes + self.early.heap_bytes() + self.subscribers.page_bytes()
+    }
+
     pub(super) fn is_closed(&self) -> bool {
         self.closed
     }
@@ -220,6 +226,21 @@ impl Feed {
     pub(super) fn expire(&mut self, now: Duration) {
         if let Some(window) = &mut self.window {
             window.expire(self.max_age, now);
+        }
+    }
+
+    /// Drops buffered messages until they take at most `max_bytes`. The window yields first, because the subscribers
+    /// have usually read it.
+    pub(super) fn shrink_to(&mut self, max_bytes: usize, now: Duration) {
+        if self.subscribers.page_bytes() + self.early.heap_bytes() > max_bytes {
+            self.subscribers.drop_pages();
+        }
+        if self.early.heap_bytes() > max_bytes {
+            self.early.clear();
+            self.check(now);
+        }
+        if let Some(window) = &mut self.window {
+            window.shrink_to(max_bytes - self.subscribers.page_bytes() - self.early.heap_bytes());
         }
     }
 

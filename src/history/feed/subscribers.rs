@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 
 use crate::cache::operation::log::{LogPage, Mark};
 use crate::history::cursor::{Verdict, judge};
+use crate::history::window::cost;
 use crate::node::id_map::IdMap;
 
 pub(in crate::history) type Wakers = SmallVec<[Waker; 2]>;
@@ -23,6 +24,13 @@ struct Request {
     waker: Waker,
 }
 
+/// A page and its size. Each of its readers has one reference, so the size counts until the last has finished.
+#[derive(Debug)]
+struct Served {
+    page: Arc<LogPage>,
+    bytes: usize,
+}
+
 /// The subscribers that wait for a message or a page, or are reading a page. The maps are by subscriber ID.
 #[derive(Debug, Default)]
 pub(super) struct Subscribers {
@@ -30,7 +38,8 @@ pub(super) struct Subscribers {
     idle: BTreeMap<u64, Waker>,
     requests: BTreeMap<u64, Request>,
     /// The pages that subscribers are reading.
-    pages: IdMap<Arc<LogPage>>,
+    pages: IdMap<Arc<Served>>,
+    page_bytes: usize,
     /// The subscribers that the caller must wake once it has released the feed's lock.
     wakers: Wakers,
     /// Requests are served in ascending order from this offset, so that none starves.
@@ -39,7 +48,11 @@ pub(super) struct Subscribers {
 
 impl Subscribers {
     pub(super) fn page_of(&self, id: u64) -> Option<&Arc<LogPage>> {
-        self.pages.get(id)
+        self.pages.get(id).map(|served| &served.page)
+    }
+
+    pub(super) fn page_bytes(&self) -> usize {
+        self.page_bytes
     }
 
     pub(super) fn has_requests(&self) -> bool {
@@ -73,7 +86,9 @@ impl Subscribers {
     pub(super) fn forget(&mut self, id: u64) {
         self.idle.remove(&id);
         self.requests.remove(&id);
-        self.pages.remove(id);
+        if let Some(unused) = self.pages.remove(id).and_then(Arc::into_inner) {
+            self.page_bytes -= unused.bytes;
+        }
     }
 
     /// Notes that a read begins. Returns the offset of the request whose turn it is.
@@ -92,6 +107,7 @@ impl Subscribers {
 
     /// Hands `page` to the subscribers whose request it answers.
     pub(super) fn serve(&mut self, page: &Arc<LogPage>) {
+        let mut served = None;
         self.requests.retain(|id, request| {
             let is_served = match judge(page, request.mark) {
                 Verdict::Message(..) => true,
@@ -100,16 +116,22 @@ impl Subscribers {
                 Verdict::Elsewhere => false,
             };
             if is_served {
-                self.pages.insert(*id, page.clone());
+                let served = served.get_or_insert_with(|| {
+                    let bytes = page.payloads.iter().map(cost).sum();
+                    self.page_bytes += bytes;
+                    Arc::new(Served { page: page.clone(), bytes })
+                });
+                self.pages.insert(*id, served.clone());
                 self.wakers.push(request.waker.clone());
             }
             !is_served
         });
     }
 
-    /// Takes the pages away from their readers, because they may hold a message that has been removed since.
+    /// Takes the pages away from their readers, who then request them again.
     pub(super) fn drop_pages(&mut self) {
         self.pages = IdMap::default();
+        self.page_bytes = 0;
     }
 
     pub(super) fn wake_idle(&mut self) {
