@@ -72,6 +72,12 @@ pub enum ClientError {
         /// The limit.
         max: usize,
     },
+    /// The client is in more than 16 groups, and the node has no memory for it to follow, watch or track another.
+    ///
+    /// Such calls of all clients share half of [`max_node_queued_bytes`](super::SocketOptions::max_node_queued_bytes),
+    /// and at least 64 MiB.
+    #[error("the server has no memory for another room of this client; leave one, or try again later")]
+    NodeFull,
     /// No close frame may carry this code. The connection stays open.
     #[error("close code {given} is not allowed; expected 1000 to 1003, 1007 to 1014, or 3000 to 4999")]
     #[non_exhaustive]
@@ -99,7 +105,7 @@ impl ClientError {
     /// Returns `true` if the client's request may succeed when it is repeated, on this node or on another.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Closed => true,
+            Self::Closed | Self::NodeFull => true,
             Self::Removed { .. } | Self::TooManyGroups { .. } | Self::CloseCode { .. } => false,
             Self::Join(error) => !matches!(error, JoinError::Name(_)),
             Self::Broadcast(error) => error.is_retryable() || *error == BroadcastError::Stopped,

@@ -28,6 +28,7 @@ use super::connection::{Connection, State};
 use super::entering::Entering;
 use super::hubs::{Hub, Hubs};
 use super::layer::Layer;
+use super::room_budget::Charge;
 use super::state::{Account, Close, Encoding};
 use super::subscription_reader::{self, Audience};
 use super::{ClientError, Event};
@@ -37,6 +38,10 @@ use crate::types::Group;
 
 /// The wait before another attempt to subscribe, while the group is unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The memory of a follower with its membership, apart from the group's name.
+const FOLLOWER_BYTES: usize = 2 << 10;
+/// The memory of a dispatcher with its empty feed.
+const DISPATCHER_BYTES: usize = 6 << 10;
 
 /// The name of a history, and a group.
 type DispatcherKey = (String, Group);
@@ -69,6 +74,7 @@ pub(super) struct Following {
     number: u64,
     pub(super) history: History,
     _task: JoinSet<()>,
+    _charge: Option<Charge>,
 }
 
 /// Makes the client a follower, or closes it if this node has refused the history's calls for too long.
@@ -103,12 +109,16 @@ async fn begin_following(
     static NUMBERS: AtomicU64 = AtomicU64::new(0);
     let layer = &connection.layer;
     let entering = Entering::begin(connection, &group).await?;
+    let charge = Charge::for_call(connection, FOLLOWER_BYTES + group.as_bytes().len())?;
     let subscription = history.subscribe(group.clone(), start).await?;
     let first = layer.encoder.event(Event::Following { group: &group, position: subscription.position() });
     let dispatcher =
         layer.dispatchers.get_or_start((history.config().name.clone(), group.clone()), |dispatcher| {
             layer.spawn(run_dispatcher(dispatcher, layer.clone(), history.clone(), group.clone()))
         });
+    if charge.is_some() {
+        dispatcher.charge_once(&layer.room_budget, DISPATCHER_BYTES)?;
+    }
     let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
     let task = FollowTask {
         connection: connection.clone(),
@@ -120,7 +130,7 @@ async fn begin_following(
     // The task must not queue a message before the first event, and the room needs the task's guard for that.
     let (begin, begun) = oneshot::channel();
     let task = layer.spawn(task.run(begun));
-    let mut following = Some(Following { number, history: history.clone(), _task: task });
+    let mut following = Some(Following { number, history: history.clone(), _task: task, _charge: charge });
     entering.commit(
         |guards| std::mem::swap(&mut guards.following, &mut following),
         |state| state.begin_history(&group, &first),

@@ -7,6 +7,8 @@ use std::sync::{Arc, Weak};
 
 use tokio::task::JoinSet;
 
+use super::ClientError;
+use super::room_budget::{Charge, RoomBudget};
 use crate::runtime::sync::Mutex;
 
 type Table<K, T> = Mutex<HashMap<K, Weak<Hub<K, T>>>>;
@@ -18,6 +20,7 @@ pub(super) struct Hub<K: Eq + Hash, T> {
     key: K,
     table: Arc<Table<K, T>>,
     value: Arc<T>,
+    charge: Mutex<Option<Charge>>,
     _task: JoinSet<()>,
 }
 
@@ -38,9 +41,26 @@ impl<K: Eq + Hash + Clone, T: Default> Hubs<K, T> {
         }
         let value = Arc::<T>::default();
         let task = start(value.clone());
-        let hub = Arc::new(Hub { key: key.clone(), table: self.0.clone(), value, _task: task });
+        let hub = Arc::new(Hub {
+            key: key.clone(),
+            table: self.0.clone(),
+            value,
+            charge: Mutex::new(None),
+            _task: task,
+        });
         table.insert(key, Arc::downgrade(&hub));
         hub
+    }
+}
+
+impl<K: Eq + Hash, T> Hub<K, T> {
+    /// Takes the hub's `bytes` from the budget until it ends, unless an earlier user has done so.
+    pub(super) fn charge_once(&self, budget: &Arc<RoomBudget>, bytes: usize) -> Result<(), ClientError> {
+        let mut charge = self.charge.lock();
+        if charge.is_none() {
+            *charge = Some(Charge::take(budget, bytes)?);
+        }
+        Ok(())
     }
 }
 

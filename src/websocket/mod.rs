@@ -121,6 +121,8 @@ mod probes;
 mod refusals;
 mod request;
 mod rests;
+#[cfg(any(feature = "history", feature = "presence"))]
+mod room_budget;
 mod sockets;
 mod state;
 mod stream;

@@ -19,7 +19,8 @@ use super::connection::{Connection, State};
 use super::entering::Entering;
 use super::hubs::{Hub, Hubs};
 use super::layer::Layer;
-use crate::presence::{PresenceError, Tracked, WatchOptions, Watcher};
+use super::room_budget::Charge;
+use crate::presence::{MAX_KEY_LEN, MAX_META_LEN, PresenceError, Tracked, WatchOptions, Watcher};
 use crate::runtime::sync::Mutex;
 use crate::types::Group;
 
@@ -27,6 +28,11 @@ use crate::types::Group;
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// The most events of the watcher in one batch, so that a constant stream of them cannot hold it back.
 const MAX_BATCH_EVENTS: usize = 1 << 16;
+/// The memory of a viewer and of an entry, each with its membership, apart from names and metadata.
+const VIEWER_BYTES: usize = 512;
+const ENTRY_BYTES: usize = 2 << 10;
+/// The memory of a room's task with its watcher.
+const ROSTER_BYTES: usize = 3 << 10;
 
 pub(super) type Rosters = Hubs<Group, Requests>;
 
@@ -60,6 +66,7 @@ impl Requests {
 pub(super) struct Watching {
     number: u64,
     hub: Arc<Hub<Group, Requests>>,
+    _charge: Option<Charge>,
 }
 
 impl Drop for Watching {
@@ -76,12 +83,21 @@ pub(super) async fn track(
 ) -> Result<(), ClientError> {
     let entering = Entering::begin(connection, &group).await?;
     let existing = connection.update(|state, _| state.guards(&group)?.tracked.clone());
+    // Longer ones are refused below, for their length.
+    let bytes = ENTRY_BYTES
+        + 2 * (group.as_bytes().len() + key.len().min(MAX_KEY_LEN))
+        + meta.len().min(MAX_META_LEN);
     if let Some(existing) = existing.filter(|existing| existing.key == key) {
+        if let Some(charge) = &mut *existing.charge.lock() {
+            charge.grow_to(bytes)?;
+        }
         existing.update(meta)?;
         return entering.commit(|_| {}, |_| {});
     }
+    let charge = Mutex::new(Charge::for_call(connection, bytes)?);
     let tracked = connection.layer.muster.track(group.clone(), key, meta).await?;
-    let mut entry = Some(Arc::new(OwnEntry { key: key.to_owned(), tracked: Mutex::new(Some(tracked)) }));
+    let mut entry =
+        Some(Arc::new(OwnEntry { key: key.to_owned(), tracked: Mutex::new(Some(tracked)), charge }));
     let result = entering.commit(|guards| std::mem::swap(&mut guards.tracked, &mut entry), |_| {});
     // It is the entry that was replaced, or the new one if the room has ended.
     if let Some(unused) = entry {
@@ -94,6 +110,8 @@ pub(super) async fn track(
 pub(super) struct OwnEntry {
     key: String,
     tracked: Mutex<Option<Tracked>>,
+    /// For the largest metadata that the entry has had.
+    charge: Mutex<Option<Charge>>,
 }
 
 impl OwnEntry {
@@ -118,14 +136,18 @@ pub(super) async fn watch(
     static NUMBERS: AtomicU64 = AtomicU64::new(0);
     let layer = &connection.layer;
     let entering = Entering::begin(connection, &group).await?;
+    let charge = Charge::for_call(connection, VIEWER_BYTES + group.as_bytes().len())?;
     // Starting a watcher also brings the room's earlier one up to date. This one is dropped if there is one.
     let options = WatchOptions::default().leave_delay(layer.options.leave_delay);
     let watcher = layer.muster.presence(group.clone()).watch_with(options).await?;
     let hub = layer
         .rosters
         .get_or_start(group.clone(), |requests| layer.spawn(run(requests, layer.clone(), watcher)));
+    if charge.is_some() {
+        hub.charge_once(&layer.room_budget, ROSTER_BYTES)?;
+    }
     let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
-    let mut watching = Some(Watching { number, hub: hub.clone() });
+    let mut watching = Some(Watching { number, hub: hub.clone(), _charge: charge });
     entering.commit(
         |guards| std::mem::swap(&mut guards.watching, &mut watching),
         // Under the client's lock, so that the guard's drop cannot come first.

@@ -519,6 +519,11 @@ impl<G: Default> ClientState<G> {
         self.rooms.get(group.as_bytes()).map(|room| &room.guards)
     }
 
+    #[cfg(any(feature = "history", feature = "presence"))]
+    pub(super) fn room_count(&self) -> usize {
+        self.rooms.count()
+    }
+
     #[cfg(feature = "history")]
     pub(super) fn all_guards(&self) -> impl Iterator<Item = &G> {
         self.rooms.guards()

@@ -74,6 +74,11 @@ impl<G: Default> Rooms<G> {
         self.rooms.get_mut(index)
     }
 
+    #[cfg(any(feature = "history", feature = "presence"))]
+    pub(super) fn count(&self) -> usize {
+        self.rooms.len()
+    }
+
     pub(super) fn is_in(&self, group: &[u8]) -> bool {
         self.get(group).is_some_and(|room| room.is_entered)
     }
