@@ -88,8 +88,9 @@ impl Histories {
         let mut bytes = pages::FREE_BYTES;
         loop {
             let reservation = pages.reserve(bytes).await?;
-            // The payloads get half of a reservation, and their encoding the other.
-            let max_bytes = if bytes < pages::BUDGET_BYTES { bytes / 2 } else { usize::MAX };
+            // The payloads get half of a counted reservation, and their encoding the other.
+            let half = pages::FREE_BYTES.max(bytes / 2);
+            let max_bytes = if bytes < pages::BUDGET_BYTES { half } else { usize::MAX };
             match history.read_within(&group, direction, limit, max_bytes).await {
                 Err(HistoryError::Cache(CacheError::TooLarge { .. })) if max_bytes < usize::MAX => {
                     bytes *= RESERVATION_GROWTH;

@@ -118,3 +118,33 @@ async fn unread_pages_hold_back_only_other_large_pages() {
     advance_time(Duration::from_secs(1)).await;
     assert_eq!(clients[0].call(large, "").await.0, 200);
 }
+
+// Catches: a page that is cut short, or fails, when it outgrows its first reservations.
+#[tokio::test(start_paused = true)]
+async fn a_large_page_is_complete_in_both_directions() {
+    let (_network, [a, _b, _c], clients) = three_nodes().await;
+    let history = a.history("x").await.unwrap();
+    let payloads = Vec::from_iter((0..12).map(|number| number.to_string() + &"x".repeat(65_000)));
+    for payload in &payloads {
+        history.publish("g", payload.clone()).await.unwrap();
+    }
+    let end = history.publish("g", "end").await.unwrap();
+    for query in [String::new(), format!("before={end}")] {
+        let page = get(&clients[0], &format!("history?name=x&group=g&{query}")).await;
+        let messages = &page["messages"].as_array().unwrap()[..payloads.len()];
+        assert!(messages.iter().map(|message| &message["payload"]).eq(&payloads), "{query}");
+    }
+}
+
+// Catches: lists that pile up in memory, because only the pages of histories count.
+#[tokio::test(start_paused = true)]
+async fn unread_lists_count_like_pages() {
+    let (_network, [a, _b, _c], clients) = three_nodes().await;
+    // JSON needs six bytes for each of these.
+    let _online = join_all((0..700).map(|_| a.track("g", "ada", [0; 8 << 10]))).await;
+    let list = "GET /presence?group=g";
+    let _unread = clients[0].begin(&format!("{list} HTTP/1.1\r\nHost: test\r\n{}", headers(0)), b"").await;
+    advance_time(Duration::from_secs(1)).await;
+    assert_eq!(clients[0].call(list, "").await.0, 503);
+    assert_eq!(get(&clients[0], "presence/count?group=g").await["entries"], 700);
+}

@@ -296,6 +296,7 @@ async fn expired_groups_go_before_any_message() {
 
 // Catches: groups with one message or none, which eviction spares until all other groups are down to one message.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_flood_of_new_groups_leaves_other_rooms_their_messages() {
     for limits in [[LIMIT; 3], [LIMIT, 100 * LIMIT, 100 * LIMIT]] {
         for (count, name_len, payload_len) in [(200, 10, 65_000), (3000, 1000, 1)] {
@@ -319,6 +320,7 @@ async fn a_flood_of_new_groups_leaves_other_rooms_their_messages() {
 
 // Catches: keys that are evicted, that grow without a limit, or that are refused for good.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_full_node_refuses_new_keys_and_forgets_none() {
     for limits in [[LIMIT; 3], [LIMIT, 100 * LIMIT, 100 * LIMIT]] {
         let (_network, _nodes, all) = open_limited(HistoryConfig::new("h").timeout(SECOND / 4), limits).await;
