@@ -7,6 +7,8 @@ mod actors;
 mod budget;
 #[cfg(feature = "cache")]
 mod cache;
+#[cfg(all(feature = "history", feature = "http-api", feature = "presence"))]
+mod greedy;
 #[cfg(feature = "history")]
 mod history;
 #[cfg(feature = "http-api")]
@@ -16,3 +18,5 @@ mod joins;
 mod memory;
 #[cfg(feature = "presence")]
 mod presence;
+#[cfg(all(feature = "history", feature = "presence"))]
+mod rooms;
