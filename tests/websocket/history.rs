@@ -263,15 +263,19 @@ async fn a_replay_whose_last_message_was_removed_ends_at_once() {
         sleep(secs(5)).await;
         assert_eq!(other.events().await.len(), usize::from(is_seen_by_dispatcher));
 
-        let history = history.clone();
-        let began = tokio::time::Instant::now();
-        let mut peer = Peer::served_by(&sockets, LARGE_BUFFER, async move |client| {
-            Ok(client.follow(&history, room, Start::Last(50)).await?)
-        });
-        assert_eq!(peer.event().await["type"], "following");
-        assert_eq!(number(&peer.event().await), 0);
-        assert_eq!(peer.close_code().await, 1000, "{room}");
-        assert!(began.elapsed() < secs(1), "{room}");
+        for (start, messages) in [(Start::Last(50), 0..1), (Start::Now, 0..0)] {
+            let history = history.clone();
+            let began = tokio::time::Instant::now();
+            let mut peer = Peer::served_by(&sockets, LARGE_BUFFER, async move |client| {
+                Ok(client.follow(&history, room, start).await?)
+            });
+            assert_eq!(peer.event().await["type"], "following");
+            for message in messages {
+                assert_eq!(number(&peer.event().await), message);
+            }
+            assert_eq!(peer.close_code().await, 1000, "{room}, {start:?}");
+            assert!(began.elapsed() < secs(1), "{room}, {start:?}");
+        }
     }
 }
 

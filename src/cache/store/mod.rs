@@ -306,7 +306,7 @@ pub(crate) struct Store {
     journal: Option<Box<Journal>>,
     /// The number of records that applied writes have removed.
     removals: u64,
-    /// Until this time, the primary of a history refuses new idempotency keys, because an owner's memory is full of them.
+    /// Until this time, the primary of a history refuses new idempotency keys, because an owner is full of them.
     keys_refused_until: Duration,
 }
 

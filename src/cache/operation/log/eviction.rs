@@ -460,7 +460,8 @@ impl<'a> Ranking<'a> {
         let mut ranking = Self::default();
         let mut messages = Vec::new();
         let mut writers = Vec::new();
-        // The messages of a log are adjacent, and precede its other records. Those of `unranked_log` begin at `log_start`.
+        // The messages of a log are adjacent, and precede its other records.
+        // Those of `unranked_log` begin at `log_start`.
         let mut unranked_log = None;
         let mut log_start = 0;
         let mut has_old_head = false;
