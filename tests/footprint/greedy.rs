@@ -40,8 +40,9 @@ const PAGES: usize = 64 * MIB;
 const QUEUE: usize = 4 * MIB;
 /// What one client can follow, or track and watch, in 1,024 groups.
 const ROOMS: usize = 16 * MIB;
-/// The chat, and the buffers of the test's streams.
-const OWN_MEMORY: usize = 4 * MIB;
+/// One client's input and pending write, three large messages in all, and five in the test's own strings and streams.
+const CONNECTION: usize = 8 * LARGE;
+const CHAT: usize = 4 * MIB;
 
 #[derive(Clone, Copy, Debug)]
 enum Kind {
@@ -347,7 +348,7 @@ fn run_beside_a_chat(kind: Kind) {
         });
     });
     let growth = heap.bytes_max as usize;
-    let budget = kind.budget(&server) + OWN_MEMORY;
+    let budget = kind.budget(&server) + server.greedy_clients() * CONNECTION + CHAT;
     println!("{kind:?}: the heap grows by {} MiB, within {} MiB", growth / MIB, budget / MIB);
 
     runtime.block_on(async {
