@@ -106,6 +106,8 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+#[cfg(any(feature = "dashboard", feature = "http-api", feature = "websocket"))]
+mod access;
 mod config;
 #[cfg(feature = "dashboard")]
 pub mod dashboard;
@@ -153,6 +155,8 @@ pub mod cache;
 pub mod owners;
 mod telemetry;
 
+#[cfg(any(feature = "dashboard", feature = "http-api", feature = "websocket"))]
+pub use access::{Access, TokenError};
 pub use builder::MusterBuilder;
 pub use config::{Config, ConfigError};
 pub use delivery::{ClosedReason, Gap, GapCause, MailboxOptions, Message, Overflow, Received};

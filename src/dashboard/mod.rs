@@ -4,16 +4,19 @@
 //! partitions of each cache, the routing of a group, and recent events. It needs no build step and loads nothing
 //! from other hosts.
 //!
-//! **The page has no authentication**, and shows the names of nodes and caches. Mount it behind your own.
+//! The page shows the names of nodes and caches, so it takes an [`Access`]. With [`Access::tokens`], a browser asks for
+//! a user name, which is ignored, and for a password, which is a token. A program sends `Authorization: Bearer TOKEN`.
+//! Behind your own authentication, pass [`Access::unauthenticated`].
 //!
 //! # Examples
 //! ```
-//! # use muster_router::{Muster, transport::memory::Network};
+//! # use muster_router::{Access, Muster, transport::memory::Network};
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let muster = Muster::builder("rooms").transport(Network::new().node("a")).start().await?;
+//! # let token = "0123456789abcdef";
 //! // Unlike `nest`, `nest_service` also matches the path with a trailing slash.
-//! let page: axum::Router = muster_router::dashboard::router(&muster);
+//! let page: axum::Router = muster_router::dashboard::router(&muster, Access::tokens([token])?);
 //! let app: axum::Router = axum::Router::new().nest_service("/muster", page);
 //! # Ok(())
 //! # }
@@ -34,12 +37,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::{StatusCode, Uri, header};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::access::Access;
 use crate::driver::Driver;
 use crate::error::CountError;
 use crate::muster::Muster;
@@ -54,18 +58,20 @@ const TEXT: &str = "text/plain; charset=utf-8";
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
                                        img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'self'";
 
-/// Returns a router that serves the status page of `muster`'s cluster at `/`.
+/// Returns a router that serves the status page of `muster`'s cluster at `/`. A request that `access` does not admit
+/// gets status 401.
 ///
 /// The page loads its assets and data from its own path with a query, so it works under any prefix. Each
 /// request repeats the page's own query, such as the `?token=` that your middleware checks. The router
 /// does not keep the scope running; once the scope has stopped, requests for data fail with status 503.
-pub fn router<S: Clone + Send + Sync + 'static>(muster: &Muster) -> Router<S> {
-    let page = Arc::new(Page { driver: Arc::downgrade(muster.driver()), latest: Default::default() });
-    Router::new().route("/", get(move |uri: Uri| page.respond(uri)))
+pub fn router<S: Clone + Send + Sync + 'static>(muster: &Muster, access: Access) -> Router<S> {
+    let page = Arc::new(Page { driver: Arc::downgrade(muster.driver()), access, latest: Default::default() });
+    Router::new().route("/", get(move |uri: Uri, headers: HeaderMap| page.respond(uri, headers)))
 }
 
 struct Page {
     driver: Weak<Driver>,
+    access: Access,
     /// The latest snapshot as JSON. Locked during a refresh, so that concurrent requests share one.
     latest: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
 }
@@ -73,7 +79,12 @@ struct Page {
 impl Page {
     /// Serves one request. A query parameter that starts with `muster-` selects an asset or data; without one, the
     /// response is the page itself.
-    async fn respond(self: Arc<Self>, uri: Uri) -> Response {
+    async fn respond(self: Arc<Self>, uri: Uri, headers: HeaderMap) -> Response {
+        if !self.access.admits_browser(&headers) {
+            let challenge = [(header::WWW_AUTHENTICATE, r#"Basic realm="muster""#)];
+            let refusal = response(StatusCode::UNAUTHORIZED, TEXT, "enter a token as the password");
+            return (challenge, refusal).into_response();
+        }
         let query = uri.query().unwrap_or_default();
         let mut parameters = form_urlencoded::parse(query.as_bytes()).into_owned();
         let Some((name, value)) = parameters.find(|(name, _)| name.starts_with("muster-")) else {

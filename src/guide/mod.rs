@@ -251,6 +251,7 @@ pub mod operations {
     //! [recovery]: crate::guide::failures#recovering-without-a-majority
     //! [shared-options]: crate::guide::upgrade#options-that-must-be-equal-on-all-nodes
     //! [strong]: crate::guide::strong
+    //! [tokens]: crate::guide::clients#tokens
     //! [troubleshooting]: crate::guide::troubleshooting
     //! [zones]: crate::guide::zones
     //!
@@ -362,6 +363,7 @@ pub mod rooms {
     #![cfg_attr(feature = "tcp-no-provider", doc = "[security]: crate::guide::security")]
     //! [security]: crate#cargo-features
     //! [streams]: crate::guide::sending#sending-a-stream
+    //! [tokens]: crate::guide::clients#tokens
     #![cfg_attr(feature = "websocket", doc = "[websocket-module]: crate::websocket")]
     //! [websocket-module]: crate#cargo-features
     //!

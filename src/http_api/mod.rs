@@ -33,7 +33,6 @@
 //! get the status. Beyond that, they may see a broken connection.
 
 mod accepted;
-mod access;
 mod batch;
 mod bodies;
 mod broadcasts;
@@ -55,11 +54,11 @@ use std::fmt;
 
 use axum::Router;
 
-pub use self::access::{Access, TokenError};
 use self::routes::Routes;
 use crate::Muster;
 #[cfg(feature = "history")]
 use crate::history::History;
+pub use crate::{Access, TokenError};
 
 /// Builds the router of the HTTP API.
 #[must_use]

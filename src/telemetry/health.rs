@@ -56,6 +56,8 @@ pub struct Health {
 }
 
 /// The result of one check of [`Health`]. `Display` gives `ok`, or the reasons.
+///
+/// The reasons can name nodes, addresses and caches, so show them only to operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Check {

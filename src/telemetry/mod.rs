@@ -4,6 +4,8 @@ pub(crate) mod explain;
 pub(crate) mod health;
 pub(crate) mod links;
 pub(crate) mod metrics;
+#[cfg(feature = "websocket")]
+pub(crate) mod redaction;
 pub(crate) mod report;
 mod slow_links;
 mod summary;

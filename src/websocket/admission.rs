@@ -2,13 +2,18 @@
 
 use std::sync::Arc;
 
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use slab::Slab;
 use tokio::sync::Notify;
 
 use super::connection::Connection;
 use super::layer::Layer;
+use super::origin_log::OriginLog;
+use super::upgrade::Upgrade;
 use crate::runtime::sync::Mutex;
 use crate::telemetry::health::serving;
+use crate::telemetry::redaction;
 
 /// The progress of a stop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,9 +32,25 @@ pub(super) enum Refusal {
     Stopping,
     #[error("the server is full")]
     Full,
-    /// Has the reasons why the check `serving` fails.
+    /// Has the reasons why the check `serving` fails, without any name.
     #[error("{0}")]
     NotServing(String),
+    #[error("the page's origin is not this server's Host; see SocketOptions::allow_origin")]
+    Origin,
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        let text = format!("{self}\n");
+        match self {
+            Self::Origin => (StatusCode::FORBIDDEN, text).into_response(),
+            Self::Stopping | Self::Full | Self::NotServing(_) => {
+                // A refused client must not keep a file descriptor. hyper removes `Connection` over HTTP/2.
+                let headers = [(header::CONNECTION, "close"), (header::RETRY_AFTER, "1")];
+                (StatusCode::SERVICE_UNAVAILABLE, headers, text).into_response()
+            }
+        }
+    }
 }
 
 #[derive(Default)]
@@ -37,6 +58,7 @@ pub(super) struct Admission {
     clients: Mutex<Clients>,
     /// Notified when the last client has ended.
     emptied: Notify,
+    origin_log: OriginLog,
 }
 
 #[derive(Default)]
@@ -85,13 +107,26 @@ pub(super) struct Permit {
 }
 
 impl Permit {
+    /// Checks the origin of the page that asks for `upgrade`, and then acquires a permit.
+    pub(super) fn acquire_for(upgrade: &Upgrade, layer: &Arc<Layer>) -> Result<Self, Refusal> {
+        if let Some(origin) = upgrade.origin() {
+            let destination = upgrade.destination();
+            if !layer.options.origins.allows(&origin, &destination) {
+                layer.metrics.count_refusal();
+                layer.admission.origin_log.record(&origin, &destination, layer.now());
+                return Err(Refusal::Origin);
+            }
+        }
+        Self::acquire(layer)
+    }
+
     pub(super) fn acquire(layer: &Arc<Layer>) -> Result<Self, Refusal> {
         let serving = serving(layer.muster.driver());
         let mut clients = layer.admission.clients.lock();
         let refusal = if clients.stage == Stage::Stopping {
             Refusal::Stopping
         } else if !serving.ok {
-            Refusal::NotServing(serving.to_string())
+            Refusal::NotServing(redaction::public_text(&serving))
         } else if clients.permits.len() >= layer.options.max_clients {
             Refusal::Full
         } else {

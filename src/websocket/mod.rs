@@ -7,7 +7,7 @@
 //! # Examples
 //! ```
 //! use axum::extract::{Path, State};
-//! use axum::{Router, response::Response, routing::get};
+//! use axum::{Router, response::Response, routing::any};
 //! use muster_router::websocket::{Frame, Incoming, SocketOptions, Sockets, Upgrade};
 //!
 //! async fn connect(State(sockets): State<Sockets>, Path(room): Path<String>, upgrade: Upgrade) -> Response {
@@ -29,7 +29,7 @@
 //! # let muster = Muster::builder("rooms").transport(Network::new().node("a")).start().await?;
 //!
 //! let sockets = Sockets::new(&muster, SocketOptions::default())?;
-//! let routes = Router::new().route("/rooms/{room}", get(connect)).merge(sockets.probes());
+//! let routes = Router::new().route("/rooms/{room}", any(connect)).merge(sockets.probes());
 //! let app: Router = routes.with_state(sockets);
 //! # Ok(())
 //! # }
@@ -91,7 +91,7 @@
 //    into presence)
 // 2. `Connection::locked`
 // 3. `Requests::pending`, `Writer::list`, `Admission::clients`, `Reader::slot`, `Refusals::refusing`, the table
-//    of `Hubs`, the quotas of `ErrorLog`
+//    of `Hubs`, the quotas of `ErrorLog`, `OriginLog`
 mod admission;
 mod client;
 mod connection;
@@ -112,6 +112,7 @@ pub mod json;
 mod layer;
 pub(crate) mod metrics;
 mod options;
+mod origin_log;
 mod origins;
 mod parting;
 #[cfg(feature = "presence")]

@@ -84,8 +84,9 @@ impl SocketOptions {
     /// each origin.
     ///
     /// A browser lets any page open a WebSocket to any server, with the user's cookies. By default, only the server's
-    /// own pages may connect: those whose host and port are the request's `Host` or `X-Forwarded-Host`. Programs send
-    /// no origin, and are not affected.
+    /// own pages may connect: those whose host and port are the request's `Host`, `:authority` or `X-Forwarded-Host`.
+    /// If `:scheme`, `X-Forwarded-Proto` or `Forwarded` says `https`, the page must have that scheme too. Programs send
+    /// no origin, and are not affected. A refusal is logged, at most once in 10 s.
     pub fn allow_origin(mut self, origin: impl Into<String>) -> Self {
         self.origins.allow(origin.into());
         self

@@ -28,14 +28,35 @@ impl Origins {
         }
     }
 
-    /// True if a page of `origin` may connect. `hosts` are the names under which the request has reached the server.
-    pub(super) fn allows<'a>(&self, origin: &str, mut hosts: impl Iterator<Item = &'a str>) -> bool {
+    /// True if a page of `origin` may connect.
+    pub(super) fn allows(&self, origin: &str, destination: &Destination<'_>) -> bool {
         if self.0.iter().any(|listed| listed == ANY || listed == origin) {
             return true;
         }
         let Some(origin) = Origin::parse(origin) else { return false };
         self.0.iter().filter_map(|listed| Origin::parse(listed)).any(|listed| listed == origin)
-            || hosts.any(|host| without_default_port(&origin.scheme, host).eq_ignore_ascii_case(&origin.host))
+            || destination.is_own(&origin)
+    }
+}
+
+/// What a request says about the server that the client has called.
+#[derive(Default)]
+pub(super) struct Destination<'a> {
+    /// The names under which the request has reached the server.
+    pub(super) hosts: Vec<&'a str>,
+    /// False also if the scheme is unknown. A request that says `http` may come from a proxy that has ended the TLS.
+    pub(super) is_https: bool,
+}
+
+impl Destination<'_> {
+    fn is_own(&self, origin: &Origin) -> bool {
+        // Anyone on the network's path can write a page that was loaded without TLS.
+        if self.is_https && origin.scheme != "https" {
+            return false;
+        }
+        self.hosts
+            .iter()
+            .any(|host| without_default_port(&origin.scheme, host).eq_ignore_ascii_case(&origin.host))
     }
 }
 
@@ -80,8 +101,8 @@ mod tests {
         ] {
             let origins = Origins(vec![listed.into()]);
             origins.validate().unwrap();
-            assert!(origins.allows(sent, std::iter::empty()), "{listed}");
-            assert!(!origins.allows(&format!("{sent}0"), std::iter::empty()), "{listed}");
+            assert!(origins.allows(sent, &Destination::default()), "{listed}");
+            assert!(!origins.allows(&format!("{sent}0"), &Destination::default()), "{listed}");
         }
     }
 
@@ -101,7 +122,8 @@ mod tests {
             "https://caf\u{e9}.example",
         ] {
             assert!(Origins(vec![text.into()]).validate().is_err(), "{text}");
-            assert!(!Origins::default().allows(text, ["a.example"].into_iter()), "{text}");
+            let destination = Destination { hosts: vec!["a.example"], is_https: false };
+            assert!(!Origins::default().allows(text, &destination), "{text}");
         }
     }
 }

@@ -6,7 +6,6 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -16,6 +15,7 @@ use super::state::Close;
 use super::stream::{SharedStream, Stream};
 use super::task::{self, Handler};
 use super::{Client, HandlerError, SocketOptions, StopTimeout, Upgrade, probes};
+use crate::access::Access;
 use crate::config::ConfigError;
 use crate::muster::Muster;
 use crate::runtime::coop;
@@ -59,18 +59,9 @@ impl Sockets {
     }
 
     fn accept_boxed(&self, upgrade: Upgrade, handler: Handler) -> Response {
-        if !upgrade.is_allowed_by(&self.0.options.origins) {
-            self.0.metrics.count_refusal();
-            let text = "the page's origin is not this server's Host\n";
-            return (StatusCode::FORBIDDEN, text).into_response();
-        }
-        let permit = match Permit::acquire(&self.0) {
+        let permit = match Permit::acquire_for(&upgrade, &self.0) {
             Ok(permit) => permit,
-            Err(refusal) => {
-                // A refused client must not keep a file descriptor.
-                let headers = [(header::CONNECTION, "close"), (header::RETRY_AFTER, "1")];
-                return (StatusCode::SERVICE_UNAVAILABLE, headers, format!("{refusal}\n")).into_response();
-            }
+            Err(refusal) => return refusal.into_response(),
         };
         let (response, upgraded) = upgrade.complete();
         tokio::spawn(async move {
@@ -96,12 +87,19 @@ impl Sockets {
     }
 
     /// Returns a router with the [probes](crate::guide::operations#probes) `/live`, `/serving`, `/started` and
-    /// `/safe-to-restart`, and with `/metrics` for Prometheus. Merge it into your own.
+    /// `/safe-to-restart`. Merge it into your own.
     ///
-    /// A probe answers with status 200, or with 503 and its reasons. The routes need no authorization, so keep them from
-    /// the public at your proxy, or serve them on another port.
+    /// A probe answers with status 200, or with 503 and its reasons. The routes need no authorization, so the reasons name
+    /// no node, address or cache. [`Muster::health`] has them in full.
     pub fn probes<S: Clone + Send + Sync + 'static>(&self) -> Router<S> {
         probes::router(self.0.clone())
+    }
+
+    /// Returns a router with `/metrics`, which serves [`Muster::prometheus_text`]. Merge it into your own.
+    ///
+    /// The metrics name nodes and caches. A request that `access` does not admit gets status 401.
+    pub fn metrics<S: Clone + Send + Sync + 'static>(&self, access: Access) -> Router<S> {
+        probes::metrics_router(self.0.clone(), access)
     }
 
     /// Makes `/serving` fail, while clients are still accepted.

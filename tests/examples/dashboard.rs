@@ -10,7 +10,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use muster_router::cache::{Cache, CacheConfig};
 use muster_router::transport::memory::Network;
-use muster_router::{Muster, record};
+use muster_router::{Access, Muster, record};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -36,10 +36,14 @@ async fn authenticate(request: Request) -> Result<Request, StatusCode> {
 }
 
 async fn serve(muster: &Muster) -> SocketAddr {
+    let page = muster_router::dashboard::router(muster, Access::unauthenticated());
+    listen(page.layer(axum::middleware::map_request(authenticate))).await
+}
+
+async fn listen(page: axum::Router) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let app = axum::Router::new().nest("/admin/muster", muster_router::dashboard::router(muster));
-    let app = app.layer(axum::middleware::map_request(authenticate));
+    let app = axum::Router::new().nest("/admin/muster", page);
     tokio::spawn(async move { axum::serve(listener, app).await });
     address
 }
@@ -146,4 +150,31 @@ async fn a_refresh_is_bounded_and_shared() {
     assert_eq!(request(address, "GET", &format!("muster-group={}", "x".repeat(2000))).await.0, 400);
     a.shutdown().await;
     assert_eq!(request(address, "GET", "muster-status").await, (503, "the scope has stopped".to_owned()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_opens_the_page_to_a_program_and_to_a_browser() {
+    const PASSWORD: &str = "the-token-of-this-test";
+    let (node, _cache) = start(&Network::new(), "chat-0").await;
+    let address = listen(muster_router::dashboard::router(&node, Access::tokens([PASSWORD]).unwrap())).await;
+    let respond = async |query: &str, authorization: &str| {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        let head = format!("GET /admin/muster?{query} HTTP/1.0\r\nAuthorization: {authorization}\r\n\r\n");
+        stream.write_all(head.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
+    };
+    for query in ["", "muster-status", "muster-group=lobby"] {
+        // The last is `ada:wrong`.
+        for authorization in ["", "Bearer the-token-of-another-test", "Basic *", "Basic YWRhOndyb25n"] {
+            let response = respond(query, authorization).await;
+            assert!(response.contains(" 401 ") && response.contains("www-authenticate: Basic"), "{response}");
+        }
+        assert!(respond(query, &format!("Bearer {PASSWORD}")).await.contains("200 OK"), "{query}");
+    }
+
+    let Some(mut browser) = Browser::start("dashboard-token").await else { return };
+    let page = browser.open(&format!("http://ada:{PASSWORD}@{address}/admin/muster")).await;
+    browser.until(&page, "document.querySelector('[data-node=chat-0]') !== null").await;
 }

@@ -231,7 +231,7 @@ async fn a_full_or_draining_server_refuses_clients() {
     eventually("the first has ended", || metric(&node, "muster_websocket_clients") == 0).await;
     drop(Peer::connect(&sockets, SMALL_BUFFER).await);
     node.drain(secs(10)).await.unwrap();
-    assert_eq!(refused().frame().await.unwrap().1[2..], *b"the server is not ready");
+    assert_eq!(refused().frame().await.unwrap().1[2..], *b"the node is draining");
     assert_eq!(
         (metric(&node, "muster_websocket_refused_total"), metric(&node, "muster_panics_total")),
         (2, 0)

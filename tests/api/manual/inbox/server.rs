@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
 use axum::extract::{Path, State};
-use axum::{Router, response::Response, routing::get, serve::ListenerExt};
+use axum::routing::{any, get};
+use axum::{Router, response::Response, serve::ListenerExt};
 use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt, StreamExt};
 use muster_router::{BroadcastOptions, GapCause, Inbox, MemberId, Muster, Received};
@@ -19,7 +20,7 @@ async fn serve(listener: TcpListener, muster: Muster) -> Result<(), Error> {
     muster.until_ready(Duration::from_secs(60)).await?;
     let app = Router::new()
         .route("/", get(async || "Connect a WebSocket to /rooms/NAME."))
-        .route("/rooms/{room}", get(connect));
+        .route("/rooms/{room}", any(connect));
     // Nagle's algorithm would delay small messages by 40 ms.
     let listener = listener.tap_io(|tcp| drop(tcp.set_nodelay(true)));
     axum::serve(listener, app.with_state(muster)).await?;

@@ -1,14 +1,18 @@
-//! The check of a request's bearer token.
+//! [`Access`], the check of a request's token.
 
 use std::fmt;
 
 use axum::http::{HeaderMap, header};
+#[cfg(feature = "dashboard")]
+use base64::prelude::{BASE64_STANDARD, Engine};
 use sha2::{Digest, Sha256};
 use subtle::{Choice, ConstantTimeEq};
 
 const MIN_TOKEN_LEN: usize = 16;
 
-/// Decides which requests may use the API. An admitted request may use every route and every group.
+/// Decides which requests may use the HTTP API, the metrics or the status page.
+///
+/// A request that the API admits may use every route and every group, so give each of the three tokens of its own.
 #[derive(Clone)]
 pub struct Access {
     /// The tokens' digests, which unlike the tokens have one length. `None` admits every request.
@@ -64,9 +68,23 @@ impl Access {
         Self { digests: None }
     }
 
-    pub(super) fn admits(&self, headers: &HeaderMap) -> bool {
+    pub(crate) fn admits(&self, headers: &HeaderMap) -> bool {
+        self.admits_token(credentials(headers, "bearer").map(str::as_bytes))
+    }
+
+    /// Also admits a token as the password of `Basic` authentication, which a browser asks its user for.
+    ///
+    /// Only for routes that change nothing: a browser sends the password with the requests of other sites too.
+    #[cfg(feature = "dashboard")]
+    pub(crate) fn admits_browser(&self, headers: &HeaderMap) -> bool {
+        let Some(encoded) = credentials(headers, "basic") else { return self.admits(headers) };
+        let user_and_password = BASE64_STANDARD.decode(encoded).unwrap_or_default();
+        self.admits_token(user_and_password.splitn(2, |byte| *byte == b':').nth(1))
+    }
+
+    fn admits_token(&self, token: Option<&[u8]>) -> bool {
         let Some(digests) = &self.digests else { return true };
-        let Some(token) = bearer_token(headers) else { return false };
+        let Some(token) = token else { return false };
         let given: [u8; 32] = Sha256::digest(token).into();
         let mut matches = Choice::from(0);
         for digest in digests {
@@ -76,10 +94,11 @@ impl Access {
     }
 }
 
-fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+/// Returns the rest of the header `Authorization`, if it has this scheme.
+fn credentials<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
-    let (scheme, token) = value.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
+    let (given, rest) = value.split_once(' ')?;
+    given.eq_ignore_ascii_case(scheme).then_some(rest.trim())
 }
 
 impl fmt::Debug for Access {
