@@ -7,8 +7,11 @@
 //!
 //! A client connects to `/rooms/NAME`, and each text that it sends goes to everyone in that room. It receives JSON objects
 //! with one field: `joined`, `text`, `sent` for its own confirmed text, `gap` if texts may be missing, `removed`
-//! or `error`. With `?user=7`, it also joins the group `user:7`. **The server takes the client's word for that**, and
-//! accepts pages of any origin.
+//! or `error`. A payload that is not UTF-8 has `base64` in place of `text`.
+//!
+//! With `TOKEN_SECRET_FILE`, a client needs a signed token, and also joins its user's group, such as `user:7`. Without
+//! it, the server stays on loopback and believes `?user=7`; see `support/auth.rs`. No room's name may begin with `user:`.
+//! Pages of other origins are refused, unless `ORIGINS` lists them.
 //!
 //! `/history/NAME` works in the same way, but stores the texts and gives them one order. There, `joined` and each stored
 //! `text` also have a `position`, and a client resumes on any node with `?after=POSITION`. It gets a `reset` if it cannot
@@ -23,9 +26,12 @@
 //!
 //! After SIGTERM, the server fails `/serving` and accepts clients for another `STOP_DELAY_SECS` (5); Ctrl-C stops it
 //! without that delay. A client is disconnected if it takes no data for `SEND_TIMEOUT_SECS` (10), or answers no ping for
-//! three times `PING_INTERVAL_SECS` (15, or half the send timeout if that is more). Prometheus can scrape `/metrics`.
+//! three times `PING_INTERVAL_SECS` (15, or half the send timeout if that is more).
 //! Clients get status 503 before they use up `MAX_OPEN_FILES` (on Linux, `ulimit -n`), and idle HTTP connections are
 //! closed when new ones need their descriptors.
+//!
+//! With `METRICS=:9090`, Prometheus can scrape `/metrics` on that address, **which must not be public**. A server that
+//! stays on loopback also has that route on `HTTP`.
 //!
 //! With `ADMIN=127.0.0.1:8081`, an operator's `POST /accept-loss` to that address calls `Muster::accept_loss`.
 //!
@@ -33,6 +39,7 @@
 
 mod support {
     pub(crate) mod admin;
+    pub(crate) mod auth;
     pub(crate) mod capacity;
     pub(crate) mod connections;
     pub(crate) mod environment;
@@ -48,14 +55,18 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use axum::extract::{Path, RawQuery, State};
-use axum::{Router, middleware::from_fn, response::Response, routing::get};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::{Router, middleware::from_fn, routing::any, serve::Listener as _};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use muster_router::history::{History, Position, Start};
 #[cfg(feature = "http-api")]
-use muster_router::http_api::{Access, HttpApi};
+use muster_router::http_api::HttpApi;
 use muster_router::websocket::{Client, ClientError, ClientHandle, Event, Frame, Incoming};
 use muster_router::websocket::{SocketOptions, Sockets, Upgrade};
-use muster_router::{BroadcastOptions, Muster};
+use muster_router::{Access, BroadcastOptions, ConfigError, Muster};
 use serde_json::json;
+use support::auth::{Auth, Caller};
 use support::connections::{self, Connections};
 use support::environment::{self, Failure, optional, required, setting};
 use support::{admin, capacity::Capacity, mesh, not_found, signal, write_timeout::Listener};
@@ -65,6 +76,8 @@ use support::{admin, capacity::Capacity, mesh, not_found, signal, write_timeout:
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time to hand the node's routing and its share of the history to the other nodes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// The beginning of each user's group.
+const USER_PREFIX: &str = "user:";
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -72,6 +85,9 @@ async fn main() -> ExitCode {
 }
 
 struct Settings {
+    auth: Auth,
+    /// The other sites whose pages may connect, separated by commas or whitespace.
+    origins: String,
     stop_delay: Duration,
     send_timeout: Duration,
     ping_interval: Duration,
@@ -91,6 +107,8 @@ impl Settings {
         let default_ping_secs = send_timeout_secs.div_ceil(2).max(15);
         let ping_secs: NonZeroU16 = setting("PING_INTERVAL_SECS", &default_ping_secs.to_string())?;
         Ok(Self {
+            auth: Auth::from_env()?,
+            origins: setting("ORIGINS", "")?,
             stop_delay: Duration::from_secs(setting::<u16>("STOP_DELAY_SECS", "5")?.into()),
             send_timeout: Duration::from_secs(send_timeout_secs.into()),
             ping_interval: Duration::from_secs(ping_secs.get().into()),
@@ -100,18 +118,22 @@ impl Settings {
         })
     }
 
+    async fn listen(&self, variable: &str, address: &str) -> Result<Listener, Failure> {
+        let listener = Listener::bind(variable, address, self.send_timeout).await?;
+        self.auth.check_address(listener.local_addr()?)?;
+        Ok(listener)
+    }
+
     fn socket_options(&self) -> SocketOptions {
-        SocketOptions::default()
+        let mut options = SocketOptions::default()
             .encoder(encode)
-            // AUTHORIZATION: name your own origins instead, before you take the user from a cookie.
-            .allow_origin("*")
             .send_timeout(self.send_timeout)
             .ping_interval(self.ping_interval)
-            .max_clients(self.capacity.clients)
-            // These suit clients that you trust. For a public server, remove them to get the stricter defaults.
-            .max_message_rate(u32::MAX)
-            .max_queued_bytes(16 << 20)
-            .max_node_queued_bytes(usize::MAX)
+            .max_clients(self.capacity.clients);
+        for origin in self.origins.split(',').flat_map(str::split_whitespace) {
+            options = options.allow_origin(origin);
+        }
+        options
     }
 }
 
@@ -136,7 +158,11 @@ async fn run() -> Result<(), Failure> {
     let settings = Settings::read()?;
     tracing::info!(max_clients = settings.capacity.clients, "starting");
     // The listener sets `TCP_NODELAY`. It is bound first, so that a wrong address does not disturb the cluster.
-    let listener = Listener::bind(&required("HTTP")?, settings.send_timeout).await?;
+    let listener = settings.listen("HTTP", &required("HTTP")?).await?;
+    let metrics_listener = match optional("METRICS")? {
+        Some(address) => Some(settings.listen("METRICS", &address).await?),
+        None => None,
+    };
     let admin_listener = admin::bind().await?;
     let (muster, _) = mesh::start("rooms", &required("NODE")?, &required("MESH")?).await?;
     if let Some(listener) = admin_listener {
@@ -144,7 +170,7 @@ async fn run() -> Result<(), Failure> {
     }
 
     // No `?` until the shutdown: the other nodes would see a crash, and all their clients would reload.
-    let served = serve(listener, &muster, settings, sigterm).await;
+    let served = serve(listener, metrics_listener, &muster, settings, sigterm).await;
     let stopped = muster.graceful_shutdown(DRAIN_TIMEOUT).await;
     served?;
     stopped?;
@@ -154,25 +180,43 @@ async fn run() -> Result<(), Failure> {
 /// Serves until a signal stops the server, and then disconnects the clients, which reconnect to other nodes.
 async fn serve(
     listener: Listener,
+    metrics_listener: Option<Listener>,
     muster: &Muster,
     settings: Settings,
     sigterm: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
     // Open caches and histories here: `/started` waits only for those that are open.
     let history = muster.history("rooms").await?;
-    let sockets = Sockets::new(muster, settings.socket_options())?;
+    let sockets = Sockets::new(muster, settings.socket_options()).map_err(|error| match error {
+        ConfigError::OutOfRange { option: "allow_origin", given, allowed, .. } => {
+            format!("ORIGINS has {given}: expected {allowed}")
+        }
+        error => error.to_string(),
+    })?;
+    if let Some(listener) = metrics_listener {
+        // Only Prometheus can reach this port.
+        let metrics = settings.auth.protect(sockets.metrics(Access::unauthenticated()));
+        tokio::spawn(axum::serve(listener, metrics).into_future());
+    }
 
     let routes = Router::new()
-        .route("/rooms/{room}", get(connect_to_room))
-        .route("/history/{room}", get(connect_to_history));
+        .route("/rooms/{room}", any(connect_to_room))
+        .route("/history/{room}", any(connect_to_history));
     #[cfg(feature = "http-api")]
     let routes = match settings.api_access {
         Some(access) => routes.nest("/api", HttpApi::new(muster, access).history(history.clone()).router()),
         None => routes,
     };
     // The probes come after the protection, so that they never wait for it.
-    let routes = routes.route_layer(from_fn(connections::protect)).merge(sockets.probes());
-    let routes = routes.fallback(not_found::respond).with_state(App { sockets: sockets.clone(), history });
+    let mut routes = routes.route_layer(from_fn(connections::protect)).merge(sockets.probes());
+    if settings.auth.is_loopback_only() {
+        routes = routes.merge(sockets.metrics(Access::unauthenticated()));
+    }
+    let routes = settings
+        .auth
+        .protect(routes)
+        .fallback(not_found::respond)
+        .with_state(App { sockets: sockets.clone(), history });
 
     // Load balancers send new clients until they have noticed the stop, so keep accepting them for a while.
     let terminated = async {
@@ -197,9 +241,13 @@ async fn connect_to_room(
     State(app): State<App>,
     Path(room): Path<String>,
     RawQuery(query): RawQuery,
+    caller: Caller,
     upgrade: Upgrade,
 ) -> Response {
-    let user_group = user_group(query.as_deref());
+    let user_group = match authorize(&caller, &room, query.as_deref()) {
+        Ok(group) => group,
+        Err(reason) => return (StatusCode::FORBIDDEN, reason).into_response(),
+    };
     app.sockets.accept(upgrade, async move |client| {
         let groups = user_group.as_deref().into_iter().chain([room.as_str()]);
         client.join_and_greet(groups, json!({ "joined": room }).to_string()).await?;
@@ -211,9 +259,13 @@ async fn connect_to_history(
     State(App { sockets, history }): State<App>,
     Path(room): Path<String>,
     RawQuery(query): RawQuery,
+    caller: Caller,
     upgrade: Upgrade,
 ) -> Response {
-    let user_group = user_group(query.as_deref());
+    let user_group = match authorize(&caller, &room, query.as_deref()) {
+        Ok(group) => group,
+        Err(reason) => return (StatusCode::FORBIDDEN, reason).into_response(),
+    };
     let after = parameter(query.as_deref(), "after").map(|position| position.parse()).transpose();
     sockets.accept(upgrade, async move |client| {
         // An event and not a status, which a browser would hide from its page.
@@ -232,9 +284,17 @@ async fn connect_to_history(
     })
 }
 
-// AUTHORIZATION: take the user from your session instead, and check that the user may enter the room.
-fn user_group(query: Option<&str>) -> Option<String> {
-    parameter(query, "user").map(|user| format!("user:{user}"))
+/// Returns the group of the caller's user if there is one, or the reason why the caller may not enter the room.
+// AUTHORIZATION: here, every user may enter every room. Check that this one may.
+fn authorize(caller: &Caller, room: &str, query: Option<&str>) -> Result<Option<String>, &'static str> {
+    if room.starts_with(USER_PREFIX) {
+        return Err("a room's name may not begin with `user:`\n");
+    }
+    let claimed = parameter(query, "user");
+    if claimed.as_deref().is_some_and(|user| !caller.may_act_as(user)) {
+        return Err("the token is for another user\n");
+    }
+    Ok(caller.user().or(claimed.as_deref()).map(|user| format!("{USER_PREFIX}{user}")))
 }
 
 fn parameter<'a>(query: Option<&'a str>, name: &str) -> Option<Cow<'a, str>> {
@@ -296,7 +356,11 @@ fn error_event(error: impl ToString) -> String {
 /// The frequent event, which borrows its text instead of building a `Value`.
 #[derive(serde::Serialize)]
 struct Text<'a> {
-    text: Cow<'a, str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    text: Option<&'a str>,
+    /// In place of `text`, for a payload that is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     position: Option<Position>,
     /// The text's earlier position, if the heal of a split has appended it again.
@@ -305,8 +369,9 @@ struct Text<'a> {
 }
 
 fn text_event(payload: &[u8], position: Option<Position>, former: Option<Position>) -> Option<Frame> {
-    let text = Text { text: String::from_utf8_lossy(payload), position, former };
-    serde_json::to_string(&text).ok().map(Frame::Text)
+    let text = str::from_utf8(payload).ok();
+    let base64 = text.is_none().then(|| BASE64_STANDARD.encode(payload));
+    serde_json::to_string(&Text { text, base64, position, former }).ok().map(Frame::Text)
 }
 
 /// Turns an event into this server's JSON. A node does so once for each text, however many clients receive it.

@@ -6,9 +6,11 @@
 //! curl -d hello 127.0.0.1:8001/rooms/lobby
 //! ```
 //!
-//! It has no authorization, and listens on loopback by default. `muster_router::guide::clients` has the settings.
+//! With `TOKEN_SECRET_FILE`, a request needs a signed token. Without it, the server stays on loopback.
+//! `muster_router::guide::clients` has the settings.
 
 mod support {
+    pub(crate) mod auth;
     pub(crate) mod environment;
     pub(crate) mod mesh;
     pub(crate) mod origins;
@@ -28,6 +30,7 @@ use axum::{Router, body::Body, routing::get};
 use futures_util::{StreamExt, stream};
 use muster_router::Muster;
 use muster_router::history::{History, HistoryError, HistoryEvent, Position, Start};
+use support::auth::{Auth, Caller};
 use support::environment::{self, Failure, setting};
 use support::{origins::Origins, serving, signal::stop_signal};
 
@@ -45,6 +48,8 @@ const ID_PARAMETERS: [&str; 2] = ["lastEventId", "evs_last_event_id"];
 /// The longest silence in a stream. Proxies and polyfills close a stream that stays silent for 45 to 60 s.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
+const UNAVAILABLE: &str = "the server is unavailable";
+
 #[tokio::main]
 async fn main() -> ExitCode {
     environment::exit_code(run().await)
@@ -52,11 +57,12 @@ async fn main() -> ExitCode {
 
 async fn run() -> Result<(), Failure> {
     let origins = Origins::parse(&setting::<String>("ORIGINS", "")?);
-    let (muster, listener) = serving::start("sse", "127.0.0.1:8001").await?;
+    let auth = Auth::from_env()?;
+    let (muster, listener) = serving::start("sse", "127.0.0.1:8001", &auth).await?;
     let serve = async {
         let history = muster.history("rooms").await?;
         muster.until_ready(Duration::from_secs(60)).await?;
-        let app = origins.protect(routes(muster.clone(), history));
+        let app = auth.protect(origins.protect(routes(muster.clone(), history)));
         axum::serve(listener, app).await.map_err(Failure::from)
     };
     let served = tokio::select! {
@@ -70,11 +76,12 @@ async fn run() -> Result<(), Failure> {
 }
 
 fn routes(muster: Muster, history: History) -> Router {
-    let started = async move || match muster.health().started {
-        check if check.ok => (StatusCode::OK, check.to_string()),
-        check => (StatusCode::SERVICE_UNAVAILABLE, check.to_string()),
+    // The check's reasons can name nodes, so the response has none.
+    let started = async move || match muster.health().started.ok {
+        true => (StatusCode::OK, "ok"),
+        false => (StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE),
     };
-    // AUTHORIZATION: add your check as a layer of these routes.
+    // AUTHORIZATION: here, every `Caller` may use every room. Check in both handlers that this one may.
     Router::new()
         .route("/rooms/{room}", get(follow).post(publish))
         .route("/started", get(started))
@@ -83,6 +90,7 @@ fn routes(muster: Muster, history: History) -> Router {
 
 /// Stores the body, and answers with its position. axum answers 400 unless the body is UTF-8.
 async fn publish(
+    _caller: Caller,
     history: State<History>,
     Path(room): Path<String>,
     headers: HeaderMap,
@@ -96,6 +104,7 @@ async fn publish(
 }
 
 async fn follow(
+    _caller: Caller,
     history: State<History>,
     Path(room): Path<String>,
     RawQuery(query): RawQuery,
@@ -117,7 +126,10 @@ async fn follow(
         Ok(subscription) => subscription,
         Err(error @ HistoryError::Name(_)) => return refusal(error),
         // An `EventSource` gives up after an error status, but reconnects after a stream that ends.
-        Err(error) => return (STREAM_HEADERS, format!(": {:?}\n\n", error.to_string())).into_response(),
+        Err(error) => {
+            tracing::warn!(%error, "cannot follow a room");
+            return (STREAM_HEADERS, format!(": {UNAVAILABLE}\n\n")).into_response();
+        }
     };
     // The first event has the start position, so that a client can resume before it has received any message.
     let first = format!("retry: 1000\n{}", event(subscription.position(), name, data));
@@ -162,7 +174,11 @@ fn refusal(error: HistoryError) -> Response {
     let status = match error {
         HistoryError::Name(_) | HistoryError::KeyLength { .. } => StatusCode::BAD_REQUEST,
         HistoryError::PayloadTooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
-        _ => StatusCode::SERVICE_UNAVAILABLE,
+        // The other errors describe the cluster, so they are for the operator.
+        _ => {
+            tracing::warn!(%error, "cannot publish");
+            return (StatusCode::SERVICE_UNAVAILABLE, format!("{UNAVAILABLE}\n")).into_response();
+        }
     };
     (status, format!("{error}\n")).into_response()
 }

@@ -7,6 +7,8 @@
 //! ```
 //!
 //! [`server`] is the application, and the part to read first. [`check`] contains the clients that test it.
+//!
+//! Any visitor can stop its nodes, so it serves only loopback, whatever the environment says.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -16,6 +18,7 @@ mod cli;
 mod server;
 #[path = "../support"]
 mod support {
+    pub(crate) mod auth;
     pub(crate) mod heartbeat;
     pub(crate) mod ledger;
     pub(crate) mod logging;

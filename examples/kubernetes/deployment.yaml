@@ -1,8 +1,10 @@
 # Three nodes as a Deployment. Every pod has a generated name, which is also its node name.
 # It fits examples/server.rs, on IPv4 and IPv6. It has not been run on a Kubernetes cluster: tests/api/rollouts/mod.rs plays
-# its probes against a model of the kubelet and the controller. Create the mesh's secret first:
+# its probes against a model of the kubelet and the controller. Create the secrets of the mesh and of the
+# clients' tokens first. Your login service signs the tokens with the second.
 #
-#   kubectl create secret generic chat-mesh --from-literal=mesh="$(openssl rand -hex 32)"
+#   kubectl create secret generic chat-mesh --from-literal=mesh="$(openssl rand -hex 32)" \
+#     --from-literal=tokens="$(openssl rand -hex 32)"
 apiVersion: v1
 kind: Service
 metadata: { name: chat-mesh }
@@ -33,7 +35,10 @@ spec:
     rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
   selector: { matchLabels: { app: chat } }
   template:
-    metadata: { labels: { app: chat } }
+    metadata:
+      labels: { app: chat }
+      # With the Prometheus Operator, select the port `metrics` in a PodMonitor instead.
+      annotations: { prometheus.io/scrape: "true", prometheus.io/port: "9090" }
     spec:
       # Above the sum of STOP_DELAY_SECS, 5 s for the clients and API requests, and 20 s for `graceful_shutdown`,
       # which hands the history over.
@@ -55,6 +60,7 @@ spec:
       containers:
         - name: chat
           image: chat:1
+          ports: [{ name: metrics, containerPort: 9090 }]
           env:
             - { name: NODE, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             # Keeps a partition's replicas on different hosts. For availability zones, use the fieldPath
@@ -66,11 +72,14 @@ spec:
             - { name: HTTP, value: ":8080" }
             # The name of the headless service resolves to all pods.
             - { name: SEEDS, value: "chat-mesh:7001" }
+            # It needs no token, so no Service exposes this port.
+            - { name: METRICS, value: ":9090" }
             # For `POST /accept-loss`, through `kubectl port-forward POD 8081`.
             - { name: ADMIN, value: "127.0.0.1:8081" }
             - { name: MIN_NODES, value: "2" }
             - { name: STOP_DELAY_SECS, value: "5" }
             - { name: SECRET_FILE, value: /secret/mesh }
+            - { name: TOKEN_SECRET_FILE, value: /secret/tokens }
           volumeMounts: [{ name: secret, mountPath: /secret, readOnly: true }]
           # A rollout continues when the new pod is ready, and readiness is probed only after
           # the startup probe has passed. So the rollout waits for the cache hand-over, once.

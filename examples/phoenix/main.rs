@@ -7,13 +7,15 @@
 //!
 //! Phoenix clients connect to `ws://127.0.0.1:4000/socket`, and Supabase clients to `/realtime/v1`.
 //!
-//! **It has no Postgres features, and checks no tokens unless `TOKENS_FILE` lists some**: every client may use every
-//! topic, private ones included. So it listens on loopback by default. [`Policy::authorize`] is the place for your checks,
-//! and `muster_router::guide::clients` has the settings. The README beside this file has the protocol and the limits.
+//! **It has no Postgres features.** With `TOKEN_SECRET_FILE`, a client needs a signed token, with which it may use every
+//! topic, private ones included. Without it, the server stays on loopback. [`Policy::authorize`] is the place for your
+//! checks, and `muster_router::guide::clients` has the settings. The README beside this file has the protocol and the
+//! limits.
 
 mod app;
 #[path = "../support"]
 mod support {
+    pub(crate) mod auth;
     pub(crate) mod environment;
     pub(crate) mod heartbeat;
     pub(crate) mod mesh;
@@ -31,6 +33,7 @@ use std::time::Duration;
 use app::authorization::Policy;
 use app::node::{Node, Settings};
 use muster_router::Muster;
+use support::auth::Auth;
 use support::environment::{self, Failure, setting};
 use support::{origins::Origins, serving, signal::stop_signal, write_timeout::Listener};
 
@@ -41,14 +44,15 @@ async fn main() -> ExitCode {
 
 async fn run() -> Result<(), Failure> {
     let origins = Origins::parse(&setting::<String>("ORIGINS", "")?);
+    let auth = Auth::from_env()?;
     let settings = Settings {
-        policy: policy()?,
+        policy: policy(&auth)?,
         leave_delay: millis("LEAVE_DELAY_MS", "2000")?,
         idle_timeout: millis("IDLE_TIMEOUT_MS", "90000")?,
         rejoin_timeout: millis("REJOIN_TIMEOUT_MS", "30000")?,
     };
-    let (muster, listener) = serving::start("phoenix", "127.0.0.1:4000").await?;
-    let served = serve(muster.clone(), listener, settings, origins).await;
+    let (muster, listener) = serving::start("phoenix", "127.0.0.1:4000", &auth).await?;
+    let served = serve(muster.clone(), listener, settings, origins, auth).await;
     // Also after an error, which the other nodes would otherwise see as a crash.
     let stopped = muster.graceful_shutdown(Duration::from_secs(20)).await;
     served?;
@@ -62,9 +66,10 @@ async fn serve(
     listener: Listener,
     settings: Settings,
     origins: Origins,
+    auth: Auth,
 ) -> Result<(), Failure> {
     let node = Arc::new(Node::new(muster, settings).await?);
-    let router = origins.protect(app::http::router(node.clone()));
+    let router = auth.protect(origins.protect(app::http::router(node.clone())));
 
     tokio::select! {
         served = axum::serve(listener, router) => served?,
@@ -82,8 +87,13 @@ fn millis(name: &str, default: &str) -> Result<Duration, Failure> {
     Ok(Duration::from_millis(millis.into()))
 }
 
-fn policy() -> Result<Policy, Failure> {
-    let Some(path) = environment::optional("TOKENS_FILE")? else { return Ok(Policy::default()) };
+fn policy(auth: &Auth) -> Result<Policy, Failure> {
+    let Some(path) = environment::optional("TOKENS_FILE")? else {
+        return Ok(Policy::from_auth(auth.clone()));
+    };
+    if matches!(auth, Auth::Tokens(_)) {
+        return Err("TOKENS_FILE and TOKEN_SECRET_FILE are both set: choose one".into());
+    }
     let load = || Policy::from_tokens(&std::fs::read_to_string(&path)?);
     load().map_err(|error| format!("TOKENS_FILE is {path:?}: {error}").into())
 }

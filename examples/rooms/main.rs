@@ -1,18 +1,26 @@
 //! The chat server of the rooms guide: rooms, direct messages, presence, typing, resume and kicks, on any number of nodes.
 
+#[path = "../support/auth.rs"]
+mod auth;
+
 use std::env;
 use std::time::Duration;
 
+use auth::{Auth, Caller};
 use axum::extract::{Path, State};
-use axum::response::{Html, Response};
-use axum::{Router, routing::get, serve::ListenerExt};
+use axum::response::{Html, IntoResponse, Response};
+use axum::routing::{any, get};
+use axum::{Router, http::StatusCode, serve::ListenerExt};
 use muster_router::cache::{CacheConfig, KeyValue};
 use muster_router::history::{History, Start};
 use muster_router::websocket::{Action, BROWSER_MODULE, Client, Incoming, Request};
 use muster_router::websocket::{HandlerError as Error, SocketOptions, Sockets, Upgrade, json};
-use muster_router::{Muster, transport::tcp::TcpTransport};
+use muster_router::{Access, Muster, transport::tcp::TcpTransport};
 use serde_json::json;
 use tokio::net::TcpListener;
+
+/// The longest name of a user or a room, in bytes.
+const MAX_NAME_BYTES: usize = 128;
 
 #[derive(Clone)]
 struct App {
@@ -36,32 +44,37 @@ enum Command {
 async fn main() -> Result<(), Error> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let listener = TcpListener::bind(env::var("HTTP").unwrap_or("127.0.0.1:8001".into())).await?;
+    let auth = Auth::from_env()?;
+    auth.check_address(listener.local_addr()?)?;
     let transport = TcpTransport::builder(env::var("NODE").unwrap_or("a".into()))
         .listen(env::var("MESH").unwrap_or("127.0.0.1:7001".into()))
         .seeds(env::var("SEEDS").ok())
         .build()?;
     let muster = Muster::builder("chat").transport(transport).start().await?;
-    let served = serve(listener, &muster).await;
+    let served = serve(listener, &muster, auth).await;
     // No `?` before this line: a process that just exits looks like a crash to the other nodes.
     muster.graceful_shutdown(Duration::from_secs(20)).await?;
     served
 }
 
-async fn serve(listener: TcpListener, muster: &Muster) -> Result<(), Error> {
+async fn serve(listener: TcpListener, muster: &Muster, auth: Auth) -> Result<(), Error> {
     let options = SocketOptions::default().encoder(json::embed).leave_delay(Duration::from_secs(10));
     let sockets = Sockets::new(muster, options)?;
     let history = muster.history("messages").await?;
-    let bans = muster.cache(CacheConfig::new("chat")).await?.keyvalue("bans")?;
-    let routes = Router::new()
+    let bans = muster.cache(CacheConfig::new("chat").max_memory(Some(8 << 20))).await?.keyvalue("bans")?;
+    let mut routes = Router::new()
         .route("/", get(Html(include_str!("index.html"))))
         .route("/muster.js", get(([("content-type", "text/javascript")], BROWSER_MODULE)))
-        .route("/socket/{user}", get(connect))
+        .route("/socket/{user}", any(connect))
         .merge(sockets.probes())
         .with_state(App { muster: muster.clone(), sockets: sockets.clone(), history, bans });
+    if auth.is_loopback_only() {
+        routes = routes.merge(sockets.metrics(Access::unauthenticated()));
+    }
     // Nagle's algorithm would delay small messages by 40 ms.
     let listener = listener.tap_io(|tcp| drop(tcp.set_nodelay(true)));
     tokio::select! {
-        served = axum::serve(listener, routes) => served?,
+        served = axum::serve(listener, auth.protect(routes)) => served?,
         signal = stop_signal() => signal?,
     }
     Ok(sockets.stop(Duration::from_secs(8)).await?)
@@ -79,8 +92,15 @@ async fn stop_signal() -> std::io::Result<()> {
     }
 }
 
-// AUTHORIZATION: this server believes the name in the URL. Take the user from your session instead.
-async fn connect(State(app): State<App>, Path(user): Path<String>, upgrade: Upgrade) -> Response {
+async fn connect(
+    State(app): State<App>,
+    Path(user): Path<String>,
+    caller: Caller,
+    upgrade: Upgrade,
+) -> Response {
+    if !caller.may_act_as(&user) || user.len() > MAX_NAME_BYTES {
+        return (StatusCode::FORBIDDEN, "you may not use this name\n").into_response();
+    }
     app.sockets.clone().accept(upgrade, async move |mut client| {
         // A kick finds all connections of a user through this group.
         client.join(format!("user:{user}")).await?;
@@ -99,7 +119,12 @@ async fn handle(app: &App, client: &Client, user: &str, request: &Request<Comman
     let Request { room, key, .. } = request;
     let start = request.position.map_or(Start::Last(50), Start::After);
     let is_direct = room.starts_with("user:");
+    let name = room.split_once(':').map_or("", |(_, name)| name);
     match &request.action {
+        _ if name.len() > MAX_NAME_BYTES => return Err("the room's name is too long".into()),
+        Action::Send(Command::Kick(target)) if target.len() > MAX_NAME_BYTES => {
+            return Err("the user's name is too long".into());
+        }
         Action::Join if *room == format!("user:{user}") => client.follow(&app.history, room, start).await?,
         Action::Join if room.starts_with("room:") => {
             check_ban(app, room, user).await?;

@@ -17,19 +17,23 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
-    /// Listens on `http`, the value of `HTTP`. `:8080` means all IPv4 and IPv6 addresses.
-    pub(crate) async fn bind(http: &str, timeout: Duration) -> std::result::Result<Self, String> {
-        let bound = match http.trim().strip_prefix(':').map(str::parse) {
+    /// Listens on `address`, the value of `variable`. `:8080` means all IPv4 and IPv6 addresses.
+    pub(crate) async fn bind(
+        variable: &str,
+        address: &str,
+        timeout: Duration,
+    ) -> std::result::Result<Self, String> {
+        let bound = match address.trim().strip_prefix(':').map(str::parse) {
             // IPv4 alone is the fallback for a kernel without IPv6.
             Some(Ok(port)) => {
                 let all = [SocketAddr::from(([0u16; 8], port)), SocketAddr::from(([0u8; 4], port))];
                 TcpListener::bind(&all[..]).await
             }
-            Some(Err(_)) | None => TcpListener::bind(http.trim()).await,
+            Some(Err(_)) | None => TcpListener::bind(address.trim()).await,
         };
         match bound {
             Ok(socket) => Ok(Self { socket, timeout }),
-            Err(error) => Err(format!("HTTP is {http:?}: cannot listen on this host:port: {error}")),
+            Err(error) => Err(format!("{variable} is {address:?}: cannot listen on this host:port: {error}")),
         }
     }
 }

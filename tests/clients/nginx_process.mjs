@@ -1,23 +1,35 @@
 // The nginx of the drivers that need one.
 import assert from 'node:assert/strict'
 import { spawn } from 'node:child_process'
-import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { freePort, request, until } from './support.mjs'
 
 /** Starts nginx in front of a server and its backup. */
 export function startNginx(first, backup, directives = '') {
-  return startWith(`server ${first.http}; server ${backup.http} backup;`, directives)
+  return startWith(proxy(`server ${first.http}; server ${backup.http} backup;`, directives))
 }
 
 /** Starts nginx in front of servers that take turns. */
 export function startRoundRobin(nodes, directives = '') {
-  return startWith(nodes.map(({ http }) => `server ${http};`).join(' '), directives)
+  return startWith(proxy(nodes.map(({ http }) => `server ${http};`).join(' '), directives))
 }
 
-/** Starts one nginx process, whose only settings are its files, its address, its upstream servers and `directives`. */
-async function startWith(servers, directives) {
+/** Starts nginx with the block of the rooms guide, in which only the addresses change. */
+export function startAsInGuide(nodes) {
+  const guide = readFileSync(new URL('../../src/guide/rooms.md', import.meta.url), 'utf8')
+  const [, block] = guide.match(/```nginx\r?\n(.*?)```/s)
+  return startWith(block.replace(/127\.0\.0\.1:800(\d)/g, (_, number) => nodes[number - 1].http))
+}
+
+/** Without the client's `Host`, nginx would send `nodes`, which a server without tokens refuses. */
+const proxy = (servers, directives) => `
+  upstream nodes { ${servers} }
+  server { location / { proxy_pass http://nodes; proxy_set_header Host $http_host; ${directives} } }`
+
+/** Starts one nginx process, whose only settings are its files, its address and `block`. */
+async function startWith(block) {
   const folder = mkdtempSync(join(tmpdir(), 'muster-nginx-'))
   const http = `127.0.0.1:${await freePort()}`
   const paths = ['client_body', 'proxy', 'fastcgi', 'uwsgi', 'scgi'].map(name => `${name}_temp_path ${name};`)
@@ -29,8 +41,7 @@ async function startWith(servers, directives) {
     http {
       access_log off;
       ${paths.join(' ')}
-      upstream nodes { ${servers} }
-      server { listen ${http}; location / { proxy_pass http://nodes; ${directives} } }
+      ${block.replace('server {', `server { listen ${http};`)}
     }`)
   const child = spawn('nginx', ['-p', folder, '-c', 'nginx.conf', '-e', 'stderr'], { stdio: ['ignore', 'ignore', 'pipe'] })
   let log = ''

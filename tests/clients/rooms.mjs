@@ -8,6 +8,7 @@ import { isDeepStrictEqual } from 'node:util'
 import { launch } from './browser.mjs'
 import { start, startRooms, untilSettled } from './rooms_cluster.mjs'
 import { WATCHDOG, kill, run, until } from './support.mjs'
+import { TOKEN_SECRET_FILE, tokenOf } from './tokens.mjs'
 
 const EVERYONE = ['alice', 'bob', 'carol']
 const HTML = '<img src=x onerror="document.title = 1"> & <b>bold</b>'
@@ -50,7 +51,7 @@ async function openUser(browser, name, network) {
   const user = { name, network, page, said: [], frames: [] }
   page.on('pageerror', error => assert.fail(`the page of ${name} has thrown ${error.stack}`))
   page.on('websocket', socket => socket.on('framesent', ({ payload }) => user.frames.push(JSON.parse(payload))))
-  await page.goto(`http://chat.test:${network.port}/?user=${name}`)
+  await page.goto(`http://chat.test:${network.port}/?user=${name}#token=${tokenOf(name)}`)
   assert.equal(await page.evaluate(() => isSecureContext), false)
   return user
 }
@@ -226,7 +227,7 @@ async function loseHistory(users, nodes) {
 }
 
 run('rooms', async () => {
-  const [browser, nodes] = await Promise.all([launch(), startRooms()])
+  const [browser, nodes] = await Promise.all([launch(), startRooms({ TOKEN_SECRET_FILE })])
   const users = []
   for (const [index, name] of EVERYONE.entries()) {
     users.push(await openUser(browser, name, await startNetwork(nodes, nodes[index])))

@@ -2,11 +2,11 @@
 import assert from 'node:assert/strict'
 import { freePort, request, spawnServer, until } from './support.mjs'
 
-export async function startRooms() {
+export async function startRooms(settings = {}) {
   const addresses = new Set()
   while (addresses.size < 6) addresses.add(`127.0.0.1:${await freePort()}`)
   const unused = [...addresses]
-  const nodes = ['a', 'b', 'c'].map(name => ({ name, http: unused.pop(), mesh: unused.pop() }))
+  const nodes = ['a', 'b', 'c'].map(name => ({ name, settings, http: unused.pop(), mesh: unused.pop() }))
   for (const node of nodes) start(node, nodes)
   await untilSettled(nodes)
   return nodes
@@ -14,7 +14,7 @@ export async function startRooms() {
 
 export function start(node, nodes) {
   const seeds = nodes.filter(other => other !== node).map(other => other.mesh)
-  node.child = spawnServer(node.name, { HTTP: node.http, MESH: node.mesh, SEEDS: seeds.join() }).child
+  node.child = spawnServer(node.name, { HTTP: node.http, MESH: node.mesh, SEEDS: seeds.join(), ...node.settings }).child
 }
 
 /** Waits as an orchestrator does before it stops the next node. */

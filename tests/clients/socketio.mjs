@@ -6,13 +6,15 @@
 // client stay connected through the crash, so only there can it show that it misses nothing from the survivors.
 
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
+import { spawn, spawnSync } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { get } from "node:http";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
+import { TOKEN_SECRET_FILE, tokenOf } from "./tokens.mjs";
 
 const clientPackage = process.argv[3] ?? "socket.io-client";
 const { io } = await import(clientPackage);
@@ -268,6 +270,37 @@ async function run(env) {
   for (const server of servers) server.kill();
 }
 
+/** With a secret, each namespace requires a token. Without one, the server stays on loopback. */
+async function checkAccess() {
+  const guarded = await startServer("guarded", { MIN_NODES: 1, TOKEN_SECRET_FILE });
+  const open = await startServer("open", { MIN_NODES: 1 });
+  await until("the HTTP addresses", () => guarded.http && open.http);
+  for (const namespace of ["", "/team/red"]) {
+    for (const [auth, expected] of [
+      [undefined, "a token is required"],
+      [{ token: `${tokenOf("ada")}x` }, "the token is invalid"],
+      [{ token: tokenOf("ada") }, "connected"],
+    ]) {
+      const socket = io(`http://${guarded.http}${namespace}`, { forceNew: true, auth });
+      const outcome = await new Promise((resolve) => {
+        socket.on("connect", () => resolve("connected")).on("connect_error", (error) => resolve(error.message));
+      });
+      assert.equal(outcome, expected);
+      socket.close();
+    }
+  }
+  const status = ({ http }) =>
+    new Promise((resolve) => {
+      const options = { headers: { host: "chat.example" }, agent: false };
+      get(`http://${http}/socket.io/?EIO=4&transport=polling`, options, (response) => resolve(response.statusCode));
+    });
+  assert.deepEqual([await status(guarded), await status(open)], [200, 403]);
+  const { stderr } = spawnSync(binary, [], { env: { HTTP: "0.0.0.0:0" }, timeout: WATCHDOG_MS });
+  assert.match(`${stderr}`, /TOKEN_SECRET_FILE is not set/);
+  for (const server of [guarded, open]) server.kill();
+}
+
+await checkAccess();
 await run({});
 await run({ GAP_EVENT: "gap" });
 const summary = Object.entries(counts).map(([name, count]) => `${count} ${name}`);

@@ -1,24 +1,17 @@
 // Drives `examples/rooms` with Chromium's `WebSocket`, Node's `ws` and Python's `websockets`, each directly and through
-// nginx with its default timeouts: node websockets.mjs PATH_OF_SERVER_BINARY PATH_OF_PYTHON
+// the nginx block of the rooms guide: node websockets.mjs PATH_OF_SERVER_BINARY PATH_OF_PYTHON
 import assert from 'node:assert/strict'
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { fileURLToPath } from 'node:url'
 import { WebSocket } from 'ws'
 import { launch } from './browser.mjs'
-import { startNginx } from './nginx_process.mjs'
+import { startAsInGuide } from './nginx_process.mjs'
 import { startRooms } from './rooms_cluster.mjs'
 import { run } from './support.mjs'
 
 /** Longer than nginx's `proxy_read_timeout` of 60 s, and than the 45 s after which the server closes a silent client. */
 const IDLE_MS = 70_000
-
-/** `Host` must keep its port, which `$host` drops, because the server compares it with the page's origin. */
-const DIRECTIVES = `
-  proxy_http_version 1.1;
-  proxy_set_header Upgrade $http_upgrade;
-  proxy_set_header Connection "upgrade";
-  proxy_set_header Host $http_host;`
 
 /** Runs in Chromium and in Node.js, so it uses nothing else of this file. `websockets_client.py` does the same. */
 async function converse({ url, room, idleMs, Socket = WebSocket }) {
@@ -88,8 +81,8 @@ async function converse({ url, room, idleMs, Socket = WebSocket }) {
 
 run('websockets', async () => {
   assert(process.argv[3], 'pass the path of a Python that has websockets')
-  const [browser, [a, b, c]] = await Promise.all([launch(), startRooms()])
-  const routes = { directly: a, 'through nginx': await startNginx(b, c, DIRECTIVES) }
+  const [browser, nodes] = await Promise.all([launch(), startRooms()])
+  const routes = { directly: nodes[0], 'through nginx': await startAsInGuide(nodes) }
   const clients = {
     async Chromium(options, http) {
       const page = await browser.newPage()

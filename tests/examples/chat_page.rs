@@ -10,6 +10,8 @@ use std::path::Path;
 
 use muster_router::history::{History, Start};
 use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use crate::browser::Browser;
 use crate::server::cluster::{Cluster, Ports, Stop};
@@ -254,4 +256,18 @@ async fn shots(browser: &mut Browser, cluster: &std::sync::Arc<Cluster>, folder:
     browser.until(&pages[0], "!link").await;
     browser.say(&pages[0], "typed without a connection").await;
     browser.shots(&pages[0], [390, 1280], folder, "banner").await;
+}
+
+// Catches: a page whose DNS name points to loopback. It has the server's origin, and could stop the nodes.
+#[tokio::test]
+async fn the_chat_answers_only_for_a_loopback_host() {
+    let cluster = Cluster::start(1, Ports::Any).await.unwrap();
+    let (_, address) = cluster.addresses()[0];
+    for (host, status) in [("localhost", "200"), ("chat.example", "403")] {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        stream.write_all(format!("GET / HTTP/1.0\r\nHost: {host}\r\n\r\n").as_bytes()).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert_eq!(&response[9..12], status, "{host}");
+    }
 }

@@ -24,6 +24,7 @@ mod chat {
 #[allow(dead_code, reason = "parts are used only by the example's `main`")]
 #[path = "../../examples/support"]
 mod support {
+    pub(crate) mod auth;
     pub(crate) mod heartbeat;
     pub(crate) mod ledger;
     #[cfg(feature = "nats")]

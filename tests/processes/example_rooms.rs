@@ -171,3 +171,56 @@ fn three_users_chat_through_a_crash_a_kick_and_a_stop() {
     drop(bob);
     assert!(nodes[1].wait().unwrap().success());
 }
+
+#[test]
+fn names_and_the_cache_of_bans_are_limited() {
+    const MAX_NAME_BYTES: usize = 128;
+    const MAX_CACHE_BYTES: u64 = 8 << 20;
+    /// Their bans would take about one and a half times the limit.
+    const KICKERS: usize = 40;
+    const KICKS: usize = 600;
+    let _permit = RunPermit::exclusive();
+    let http = format!("127.0.9.1:{}", free_port());
+    let mut command = Command::new(example("rooms"));
+    let _node = Process::spawn("a", command.env("HTTP", &http).env("MESH", "127.0.0.1:0")).unwrap();
+    let get = |path| exchange(&http, &format!("GET {path} HTTP/1.0")).unwrap_or_default();
+    let deadline = Instant::now() + WATCHDOG;
+    while !get("/started").contains("200 OK") {
+        assert!(Instant::now() < deadline, "{http} has not started");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+
+    let too_long = "x".repeat(MAX_NAME_BYTES + 1);
+    let mut ada = User::connect(&http, "ada");
+    assert_eq!(ada.join(LOBBY, &Value::Null), "ok");
+    assert_eq!(ada.send(LOBBY, "1", json!({ "kick": too_long })), "error");
+    assert_eq!(ada.send(&format!("user:{too_long}"), "2", json!({ "say": "hello" })), "error");
+    assert_eq!(ada.join(&format!("room:{too_long}"), &Value::Null), "error");
+    assert!(tungstenite::connect(format!("ws://{http}/socket/{too_long}")).is_err());
+
+    let longest = |number: usize| format!("{number:x<MAX_NAME_BYTES$}");
+    let kickers = (0..KICKERS).map(|number| {
+        let mut kicker = User::connect(&http, &longest(number));
+        let room = format!("room:{}", longest(number));
+        std::thread::spawn(move || {
+            assert_eq!(kicker.join(&room, &Value::Null), "ok");
+            for target in KICKERS..KICKERS + KICKS {
+                assert_eq!(kicker.send(&room, "kick", json!({ "kick": longest(target) })), "ok");
+            }
+        })
+    });
+    for kicker in Vec::from_iter(kickers) {
+        kicker.join().unwrap();
+    }
+    let metric = |name: &str| -> u64 {
+        let metrics = get("/metrics");
+        let line = metrics.lines().find(|line| line.starts_with(name) && line.contains(r#"cache="chat""#));
+        line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
+    };
+    let deadline = Instant::now() + WATCHDOG;
+    while metric("muster_cache_memory_bytes") > MAX_CACHE_BYTES {
+        assert!(Instant::now() < deadline, "{} bytes", metric("muster_cache_memory_bytes"));
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    assert!(metric("muster_cache_records") < (KICKERS * KICKS) as u64, "the test has not filled the cache");
+}

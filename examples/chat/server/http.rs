@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 
 use super::cluster::{Cluster, Node, Phase};
 use super::wire::MAX_FRAME;
+use crate::support::auth::Auth;
 
 const PAGE: &str = include_str!("page/chat.html");
 const STYLE: &str = include_str!("page/chat.css");
@@ -35,8 +36,11 @@ pub(crate) fn serve(address: SocketAddr, node: Arc<Node>, cluster: Weak<Cluster>
         .route("/chat.js", get(async || page("text/javascript; charset=utf-8", SCRIPT)))
         .route("/ws", get(websocket));
     #[cfg(feature = "dashboard")]
-    let app = app.nest_service("/muster", muster_router::dashboard::router::<()>(&node.muster));
-    let app = app.with_state((node, cluster));
+    let app = {
+        let access = muster_router::Access::unauthenticated();
+        app.nest_service("/muster", muster_router::dashboard::router::<()>(&node.muster, access))
+    };
+    let app = Auth::Loopback.protect(app).with_state((node, cluster));
     let ended = async move {
         // An error means that the node was dropped, which also stops the server.
         let _end = phase.wait_for(|phase| matches!(phase, Phase::Closed | Phase::Crashed)).await;

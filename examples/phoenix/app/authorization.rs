@@ -8,6 +8,7 @@ use serde::Deserialize;
 use tokio::time::{Instant, timeout};
 
 use super::wire::{Failure, Fields, Payload};
+use crate::support::auth::Auth;
 
 /// A request that the policy has not answered after this long is refused.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,7 +66,7 @@ pub(crate) struct Grant {
 }
 
 /// The rights of a token.
-#[derive(Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Account {
     /// The only presence key that the token may use. Without it, the token may use any.
@@ -78,27 +79,48 @@ struct Account {
     expires: Option<Instant>,
 }
 
-/// Decides each request. The default policy allows everything.
-#[derive(Default)]
-pub(crate) struct Policy {
-    /// The rights of each token, or `None` to allow everything.
-    accounts: Option<HashMap<String, Account>>,
+/// Decides each request.
+pub(crate) struct Policy(Accounts);
+
+enum Accounts {
+    Signed(Auth),
+    Listed(HashMap<String, Account>),
+}
+
+impl Accounts {
+    fn find(&self, token: Option<&str>) -> Result<Account, Failure> {
+        match self {
+            Self::Signed(auth) => {
+                let Some(claims) = auth.identify(token)?.0 else { return Ok(Account::default()) };
+                let expires = Instant::now() + claims.remaining();
+                Ok(Account { key: Some(claims.sub), read_only: false, expires: Some(expires) })
+            }
+            Self::Listed(accounts) => {
+                let token = token.ok_or("a token is required")?;
+                Ok(accounts.get(token).ok_or("the token is unknown")?.clone())
+            }
+        }
+    }
 }
 
 impl Policy {
+    /// Returns a policy that admits each signed token to all topics, with its user's name as the only presence key. If
+    /// `auth` requires no tokens, the policy allows everything.
+    pub(crate) fn from_auth(auth: Auth) -> Self {
+        Self(Accounts::Signed(auth))
+    }
+
     /// Returns a policy that admits only the listed tokens, each to all topics:
     /// `{ "TOKEN": { "key": "ada", "read_only": true, "expires_at": 1893456000 } }`. All three fields are optional.
     pub(crate) fn from_tokens(json: &str) -> Result<Self, Failure> {
-        Ok(Self { accounts: Some(serde_json::from_str(json)?) })
+        Ok(Self(Accounts::Listed(serde_json::from_str(json)?)))
     }
 
-    /// AUTHORIZATION GOES HERE. Replace the table of tokens with your own checks, such as those of a signed token.
+    /// AUTHORIZATION GOES HERE. Add your own checks, such as which topics a user may use.
     ///
     /// An error refuses the request, and the client sees its text. A topic's later pushes wait for the answer.
     async fn authorize(&self, request: &Request<'_>) -> Result<Grant, Failure> {
-        let Some(accounts) = &self.accounts else { return Ok(Grant { expires: None }) };
-        let token = request.token().ok_or("a token is required")?;
-        let account = accounts.get(token).ok_or("the token is unknown")?;
+        let account = self.0.find(request.token())?;
         let uses_key = match request.action {
             Action::Broadcast { .. } if account.read_only => return Err("the token may not broadcast".into()),
             Action::Broadcast { .. } => false,

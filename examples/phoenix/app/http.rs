@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio_tungstenite::tungstenite::handshake::server::create_response_with_body;
 
 use super::authorization::Caller;
-use super::node::Node;
+use super::node::{Node, UNAVAILABLE};
 use super::post::{self, Audience};
 use super::socket;
 use super::wire::MAX_FRAME_LEN;
@@ -84,9 +84,9 @@ pub(super) fn query(uri: &Uri, name: &str) -> Option<String> {
     pairs.find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
 }
 
-/// Turns a failed health check into the response 503.
+/// Turns a failed health check into the response 503, without the reasons, which can name nodes.
 pub(super) fn require(check: Check) -> Result<(), Refusal> {
-    if check.ok { Ok(()) } else { Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, check)) }
+    if check.ok { Ok(()) } else { Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE)) }
 }
 
 /// An error response, in the form that Supabase's clients read.

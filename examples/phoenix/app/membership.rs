@@ -6,6 +6,7 @@ use tokio::time::Instant;
 use super::Feed;
 use super::authorization::Action;
 use super::channel::{Channel, Client};
+use super::node::conceal;
 use super::presence::Entry;
 use super::wire::{Address, Failure, Fields, JoinParams, PresencePush, Push, is_supabase, name_len};
 
@@ -129,7 +130,7 @@ impl Membership {
             joined.presence = Some(node.rooms.watch(&joined.group, address.without_push_ref()).await?);
         }
         // Last, so that a failed join adds the inbox to no group.
-        inbox.join(joined.group.as_str()).await?;
+        inbox.join(joined.group.as_str()).await.map_err(conceal)?;
         let replaced = self.channel.replace(channel);
         if let Some(replaced) = replaced.filter(|replaced| replaced.group() != joined.group) {
             inbox.leave(replaced.group());

@@ -17,6 +17,7 @@ use super::wire::{Broadcast, Failure, Outgoing, Persist, Replay, Serializer, is_
 
 const DEFAULT_REPLAY: usize = 25;
 const MAX_REPLAY: usize = 1000;
+pub(super) const UNAVAILABLE: &str = "the server is unavailable";
 
 pub(crate) struct Settings {
     pub(crate) policy: Policy,
@@ -105,16 +106,16 @@ impl Node {
             let sent_ms = now_ms();
             let except = except.map(|member| member.to_string());
             let stored = Stored { broadcast, except, sent_ms, expires_ms: sent_ms + ttl_secs * 1000.0 };
-            self.history.publish(group, postcard::to_stdvec(&stored)?).await?;
+            self.history.publish(group, postcard::to_stdvec(&stored)?).await.map_err(conceal)?;
             return Ok(());
         }
         let frame = broadcast.encode(None)?;
         let mut options = BroadcastOptions::default();
         options.except = except;
         if ack {
-            self.muster.broadcast_with(group, frame, options).await?;
+            self.muster.broadcast_with(group, frame, options).await.map_err(conceal)?;
         } else {
-            self.muster.publisher().publish_with(group, frame, options).await?;
+            self.muster.publisher().publish_with(group, frame, options).await.map_err(conceal)?;
         }
         Ok(())
     }
@@ -142,7 +143,7 @@ impl Node {
             }
             encode(&stored, &message, false, serializer).map(Some)
         };
-        let events = self.history.subscribe(group, start).await?;
+        let events = self.history.subscribe(group, start).await.map_err(conceal)?;
         let live = events.filter_map(move |event| ready(to_frame(event).transpose()));
         let end = stream::iter([Err("the stream of stored broadcasts has ended".into())]);
         Ok(stream::iter(replayed).map(Ok).chain(live).chain(end).boxed())
@@ -160,7 +161,7 @@ impl Node {
             return Err(format!("the replay limit is {limit}; 1 to {MAX_REPLAY} are allowed").into());
         }
         let page_len = limit.max(DEFAULT_REPLAY);
-        let mut page = self.history.read(group, Start::Last(page_len), page_len).await?;
+        let mut page = self.history.read(group, Start::Last(page_len), page_len).await.map_err(conceal)?;
         let start = Start::After(page.next);
         let now_ms = now_ms();
         let mut frames = Vec::new();
@@ -177,11 +178,17 @@ impl Node {
             if frames.len() == limit || !any_recent {
                 break;
             }
-            page = self.history.read_before(group, oldest, page_len).await?;
+            page = self.history.read_before(group, oldest, page_len).await.map_err(conceal)?;
         }
         frames.reverse();
         Ok((frames, start))
     }
+}
+
+/// Logs an error that may describe the cluster, and returns the one for the client.
+pub(super) fn conceal(error: impl std::error::Error) -> Failure {
+    tracing::warn!(%error, "a client's request has failed");
+    UNAVAILABLE.into()
 }
 
 /// Returns the group of a topic. A private channel shares nothing with the public one of the same name.

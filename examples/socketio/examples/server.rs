@@ -8,7 +8,8 @@
 //!
 //! The events are in `register`, and their argument is a `Command`.
 //!
-//! **Any client may use every event.** Check its credentials in a connect middleware before you leave loopback.
+//! With `TOKEN_SECRET_FILE`, a client needs a signed token, as in `io(url, { auth: { token } })`. Without it, the server
+//! stays on loopback; see `support/auth.rs`. **A client that has connected may use every event.**
 //!
 //! | variable | default | meaning |
 //! |---|---|---|
@@ -21,6 +22,7 @@
 
 #[path = "../../support"]
 mod support {
+    pub(crate) mod auth;
     pub(crate) mod environment;
     pub(crate) mod mesh;
     pub(crate) mod signal;
@@ -30,17 +32,18 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use axum::{Router, serve::ListenerExt};
 use bytes::Bytes;
 use futures_util::StreamExt;
-use hyper::server::conn::http1;
-use hyper_util::rt::TokioIo;
 use muster_router::Muster;
 use muster_socketio::{Ack, Cluster, MusterAdapter, OnGap, Options};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use socketioxide::SocketIo;
 use socketioxide::extract::{Data, SocketRef, TryData};
+use socketioxide::handler::ConnectHandler;
 use socketioxide::socket::Sid;
+use support::auth::Auth;
 use support::environment::{self, Failure, optional, required, setting};
 use support::{mesh, signal};
 use tokio::net::{TcpListener, lookup_host};
@@ -49,6 +52,7 @@ type Socket = SocketRef<MusterAdapter>;
 type Io = SocketIo<MusterAdapter>;
 
 struct Settings {
+    auth: Auth,
     http: Vec<SocketAddr>,
     timeout: Duration,
     tick: Duration,
@@ -59,8 +63,14 @@ impl Settings {
     async fn read() -> Result<Self, Failure> {
         let http: String = setting("HTTP", "127.0.0.1:8001")?;
         let addresses = lookup_host(&http).await.map_err(|error| format!("HTTP is {http:?}: {error}"))?;
+        let http: Vec<SocketAddr> = addresses.collect();
+        let auth = Auth::from_env()?;
+        for address in &http {
+            auth.check_address(*address)?;
+        }
         Ok(Self {
-            http: addresses.collect(),
+            auth,
+            http,
             timeout: Duration::from_secs(setting::<u16>("TIMEOUT_SECS", "5")?.into()),
             tick: Duration::from_millis(setting::<u16>("TICK_MILLIS", "1000")?.into()),
             on_gap: optional("GAP_EVENT")?.map(OnGap::Emit).unwrap_or_default(),
@@ -89,7 +99,7 @@ async fn run_node() -> Result<(), Failure> {
 
 /// Serves clients until a signal stops the server, and then disconnects them.
 async fn serve(muster: &Muster, settings: Settings) -> Result<(), Failure> {
-    let Settings { http, timeout, tick, on_gap } = settings;
+    let Settings { auth, http, timeout, tick, on_gap } = settings;
     let mut stop = std::pin::pin!(signal::stop_signal());
     tokio::select! {
         biased;
@@ -106,30 +116,22 @@ async fn serve(muster: &Muster, settings: Settings) -> Result<(), Failure> {
         register(&socket, cluster.clone());
         std::future::ready(())
     };
-    io.ns("/", on_connect.clone()).await?;
-    io.dyn_ns("/team/{name}", on_connect)?;
+    let verifier = auth.clone();
+    // AUTHORIZATION: keep the caller with the socket, and check in `run` what its user may do.
+    let authenticate = move |TryData(credentials): TryData<Credentials>| {
+        let token = credentials.ok().map(|credentials| credentials.token);
+        std::future::ready(verifier.identify(token.as_deref()).map(drop))
+    };
+    io.ns("/", on_connect.clone().with(authenticate.clone())).await?;
+    io.dyn_ns("/team/{name}", on_connect.with(authenticate))?;
 
     let bound = TcpListener::bind(&*http).await;
     let listener = bound.map_err(|error| format!("HTTP: cannot listen on {http:?}: {error}"))?;
     println!("http {}", listener.local_addr()?);
-    let accept = async {
-        loop {
-            match listener.accept().await {
-                Ok((stream, _)) => {
-                    let _ = stream.set_nodelay(true);
-                    let connection =
-                        http1::Builder::new().serve_connection(TokioIo::new(stream), service.clone());
-                    tokio::spawn(connection.with_upgrades());
-                }
-                Err(error) => {
-                    eprintln!("cannot accept a client: {error}");
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
-            }
-        }
-    };
+    let listener = listener.tap_io(|tcp| drop(tcp.set_nodelay(true)));
+    let routes = auth.protect(Router::new().fallback_service(service));
     tokio::select! {
-        () = accept => {}
+        served = axum::serve(listener, routes) => served?,
         () = ticks(&io, muster.node().as_str(), tick) => {}
         stopped = stop => stopped?,
     }
@@ -144,6 +146,12 @@ async fn ticks(io: &Io, node: &str, interval: Duration) {
         }
         tokio::time::sleep(interval).await;
     }
+}
+
+/// The client's option `auth`.
+#[derive(Deserialize)]
+struct Credentials {
+    token: String,
 }
 
 /// The argument of an event. Without `to` and `socket`, it concerns the whole namespace.

@@ -1,11 +1,16 @@
 //! The questions that the policy is asked, through its table of tokens.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
+use hmac::{Hmac, KeyInit, Mac};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use super::app::authorization::Policy;
 use super::harness::{Client, Server, V2};
+use crate::support::auth::{Auth, Tokens};
 
 fn unix_secs_in(secs: u64) -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + secs
@@ -102,4 +107,22 @@ async fn a_refused_new_token_closes_the_channel() {
     client.ask("access_token", json!({ "access_token": "wrong" })).await.unwrap_err();
     assert_eq!(client.expect("phx_close").await.payload["reason"], "the token is unknown");
     assert_eq!(client.ask("say", json!({})).await.unwrap_err(), "unmatched topic");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_signed_token_fixes_the_presence_key() {
+    const SECRET: &str = "a secret of this test, with 32 bytes or more";
+    let parts = [json!({ "alg": "HS256" }), json!({ "sub": "ada", "exp": unix_secs_in(3600) })];
+    let message = parts.map(|part| BASE64.encode(part.to_string())).join(".");
+    let mac = Hmac::<sha2::Sha256>::new_from_slice(SECRET.as_bytes()).unwrap().chain_update(&message);
+    let token = format!("{message}.{}", BASE64.encode(mac.finalize().into_bytes()));
+    let auth = Auth::Tokens(Arc::new(Tokens::new(SECRET).unwrap()));
+    let server = Server::with_policy(Policy::from_auth(auth)).await;
+
+    assert_eq!(server.connect(V2).await.join("room", json!({})).await.unwrap_err(), "a token is required");
+    assert_eq!(join(&server, "room", &message, json!("ada")).await.err().unwrap(), "the token is invalid");
+    let as_bob = join(&server, "room", &token, json!("bob")).await;
+    assert_eq!(as_bob.err().unwrap(), "the token may not use this presence key");
+    let mut ada = join(&server, "room", &token, json!("ada")).await.unwrap();
+    assert_eq!(ada.online().await, json!({ "ada": [{}] }));
 }

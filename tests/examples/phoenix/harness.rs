@@ -19,6 +19,7 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 use super::app::authorization::Policy;
 use super::app::http::router;
 use super::app::node::{Node, Settings};
+use crate::support::auth::Auth;
 
 pub(super) const V1: &str = "/realtime/v1/websocket?vsn=1.0.0";
 pub(super) const V2: &str = "/realtime/v1/websocket?vsn=2.0.0";
@@ -52,7 +53,7 @@ impl axum::serve::Listener for Listener {
 
 impl Server {
     pub(super) async fn alone() -> Self {
-        Self::with_policy(Policy::default()).await
+        Self::with_policy(Policy::from_auth(Auth::Loopback)).await
     }
 
     /// Starts a server that admits the tokens in `table`.
@@ -60,7 +61,7 @@ impl Server {
         Self::with_policy(Policy::from_tokens(&table.to_string()).unwrap()).await
     }
 
-    async fn with_policy(policy: Policy) -> Self {
+    pub(super) async fn with_policy(policy: Policy) -> Self {
         let muster = Muster::builder("phoenix").transport(Network::new().node("a")).start().await.unwrap();
         Self::serve(muster, policy).await
     }
@@ -69,7 +70,7 @@ impl Server {
     pub(super) async fn cluster(network: &Network) -> [Self; 3] {
         let start = async |name| {
             let builder = Muster::builder("phoenix").transport(network.node(name)).min_nodes(3);
-            Self::serve(builder.start().await.unwrap(), Policy::default()).await
+            Self::serve(builder.start().await.unwrap(), Policy::from_auth(Auth::Loopback)).await
         };
         tokio::join!(start("a"), start("b"), start("c")).into()
     }

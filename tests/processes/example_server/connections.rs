@@ -43,10 +43,10 @@ fn a_full_node_answers_probes_and_links_to_a_new_node_beside_idle_connections() 
     let mut idle = Vec::new();
     for sent in [
         "",
-        "GET /live HTTP/1.1\r\nHost: a\r\n\r\n",
-        "GET /rooms/lobby HTTP/1.1\r\nHost: a\r\n\r\n",
+        "GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n",
+        "GET /rooms/lobby HTTP/1.1\r\nHost: localhost\r\n\r\n",
         "GET /live HTTP/1.1\r\nHo",
-        "POST /live HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nhalf",
+        "POST /live HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\nhalf",
     ] {
         idle.extend((0..80).map(|_| open(&deployment, sent)));
         expect_live(&deployment, sent);
@@ -68,18 +68,14 @@ fn a_full_node_answers_probes_and_links_to_a_new_node_beside_idle_connections() 
 mod api {
     use super::*;
 
-    const TOKEN: &str = "the-token-of-this-test";
-
-    fn token_file() -> String {
-        let file = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("connections-token");
-        std::fs::write(&file, TOKEN).unwrap();
-        file.to_str().unwrap().to_owned()
-    }
-
     /// Sends the head of a broadcast. The server answers `100 Continue` once it waits for the body.
     fn begin_request(deployment: &Deployment) -> TcpStream {
-        let headers = format!("Authorization: Bearer {TOKEN}\r\nExpect: 100-continue\r\nContent-Length: 4");
-        open(deployment, &format!("POST /api/broadcast?group=other HTTP/1.1\r\nHost: a\r\n{headers}\r\n\r\n"))
+        let headers =
+            format!("Authorization: Bearer {API_TOKEN}\r\nExpect: 100-continue\r\nContent-Length: 4");
+        open(
+            deployment,
+            &format!("POST /api/broadcast?group=other HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n\r\n"),
+        )
     }
 
     /// Reads the head of a response, and returns its status.
@@ -97,7 +93,7 @@ mod api {
     fn half_sent_requests_are_served_or_refused_and_leave_space_for_probes() {
         let _permit = RunPermit::exclusive();
         let deployment = Deployment::new(1);
-        let (_full, mut clients) = full_server(&deployment, &[("API_TOKEN_FILE", &token_file())]);
+        let (_full, mut clients) = full_server(&deployment, &[("API_TOKEN_FILE", &api_token_file())]);
         let mut served = begin_request(&deployment);
         assert_eq!(status(&mut served), 100);
         let others: Vec<_> = (0..80).map(|_| begin_request(&deployment)).collect();
@@ -124,8 +120,8 @@ mod api {
     fn busy_keep_alive_connections_yield_to_a_probe() {
         let _permit = RunPermit::exclusive();
         let deployment = Deployment::new(1);
-        let (_full, _clients) = full_server(&deployment, &[("API_TOKEN_FILE", &token_file())]);
-        let request = "HEAD /api/count HTTP/1.1\r\nHost: a\r\n\r\n";
+        let (_full, _clients) = full_server(&deployment, &[("API_TOKEN_FILE", &api_token_file())]);
+        let request = "HEAD /api/count HTTP/1.1\r\nHost: localhost\r\n\r\n";
         let is_done = AtomicBool::new(false);
         let deadline = Instant::now() + WATCHDOG;
         std::thread::scope(|scope| {
@@ -152,7 +148,7 @@ mod api {
     fn a_stop_waits_for_a_running_request_and_closes_idle_connections() {
         let _permit = RunPermit::exclusive();
         let deployment = Deployment::new(1);
-        let mut node = deployment.start(0, &[("MIN_NODES", "1"), ("API_TOKEN_FILE", &token_file())]);
+        let mut node = deployment.start(0, &[("MIN_NODES", "1"), ("API_TOKEN_FILE", &api_token_file())]);
         deployment.until(0, "/started", "200 OK");
         let mut idle = open(&deployment, "");
         let mut running = begin_request(&deployment);

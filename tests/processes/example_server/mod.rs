@@ -7,6 +7,7 @@
 )]
 
 mod connections;
+mod exposure;
 mod history;
 #[cfg(feature = "http-api")]
 mod publishing;
@@ -41,6 +42,16 @@ pub(crate) fn free_port() -> u16 {
 /// Returns the file with the log of a node's last start.
 fn log_file(node: usize) -> PathBuf {
     PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("server-n{node}.log"))
+}
+
+#[cfg(feature = "http-api")]
+const API_TOKEN: &str = "the-token-of-this-test";
+
+#[cfg(feature = "http-api")]
+fn api_token_file() -> String {
+    let file = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("api-token");
+    std::fs::write(&file, API_TOKEN).unwrap();
+    file.to_str().unwrap().to_owned()
 }
 
 struct Deployment {
@@ -87,6 +98,18 @@ impl Deployment {
             );
             std::thread::sleep(Duration::from_millis(20));
         }
+    }
+
+    /// Posts to the HTTP API of a node that has [`api_token_file`].
+    #[cfg(feature = "http-api")]
+    fn post(&self, node: usize, path: &str, body: &[u8]) {
+        let mut stream = TcpStream::connect(&self.addresses[node][1]).unwrap();
+        stream.set_read_timeout(Some(WATCHDOG)).unwrap();
+        let headers = format!("Authorization: Bearer {API_TOKEN}\r\nContent-Length: {}", body.len());
+        let head = format!("POST /api{path} HTTP/1.0\r\n{headers}\r\n\r\n");
+        stream.write_all(&[head.as_bytes(), body].concat()).unwrap();
+        let response = std::io::read_to_string(stream).unwrap();
+        assert!(response.contains("200 OK"), "{response}");
     }
 
     fn join(&self, node: usize) -> Client {
@@ -359,7 +382,10 @@ fn a_bad_setting_is_named() {
     let deployment = Deployment::new(1);
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap().to_string();
-    let cases: [(&[(&str, &str)], &str); 16] = [
+    let cases: [(&[(&str, &str)], &str); 19] = [
+        (&[("ORIGINS", "example.com")], "ORIGINS has \"example.com\""),
+        (&[("METRICS", "9090")], "METRICS is \"9090\""),
+        (&[("METRICS", ":0")], "TOKEN_SECRET_FILE is not set"),
         (&[("ZONE", "a\u{200b}b")], "ZONE: "),
         (&[("API_TOKEN_FILE", "/dev/null")], "API_TOKEN_FILE "),
         (&[("MAX_OPEN_FILES", "10")], "MAX_OPEN_FILES or `ulimit -n` is 10"),
@@ -402,14 +428,15 @@ fn a_vanished_client_is_disconnected_and_a_quiet_one_gets_only_pings() {
 
 // Catches: a broadcast that is queued between the join and its confirmation.
 #[test]
+#[cfg(feature = "http-api")]
 fn joined_is_the_first_event_of_a_busy_user() {
     let _permit = RunPermit::exclusive();
     let deployment = Deployment::new(2);
-    let _nodes = [0, 1].map(|node| deployment.start(node, &[]));
+    let tokens = api_token_file();
+    let _nodes = [0, 1].map(|node| deployment.start(node, &[("API_TOKEN_FILE", &tokens)]));
     for node in [0, 1] {
         deployment.until(node, "/started", "200 OK");
     }
-    let mut sender = deployment.connect(0, "/rooms/user:7").unwrap();
     std::thread::scope(|scope| {
         // The user's group is busy while the join of a new room takes a round trip to the other node.
         let joining = scope.spawn(|| {
@@ -419,7 +446,7 @@ fn joined_is_the_first_event_of_a_busy_user() {
             }
         });
         while !joining.is_finished() {
-            sender.say("busy");
+            deployment.post(0, "/broadcast?group=user:7", b"busy");
         }
     });
 }
@@ -460,7 +487,7 @@ fn a_port_without_a_host_is_served_on_every_address() {
     let _permit = RunPermit::exclusive();
     let mut deployment = Deployment::new(1);
     let port = free_port();
-    let _node = deployment.start(0, &[("HTTP", &format!(":{port}"))]);
+    let _node = deployment.start(0, &[("HTTP", &format!(":{port}")), ("ALLOW_ANONYMOUS", "1")]);
     for host in ["127.0.0.1", "127.0.9.1"] {
         deployment.addresses[0][1] = format!("{host}:{port}");
         deployment.until(0, "/live", "200 OK");

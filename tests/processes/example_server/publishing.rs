@@ -5,13 +5,12 @@ use serde_json::json;
 use super::*;
 
 const GUIDE: &str = include_str!("../../../src/guide/publishing.md");
-const TOKEN: &str = "the-token-of-this-test";
 
 fn curl(line: &str, address: &str) -> Value {
     let mut shell = Command::new("sh");
     shell.args(["-c", line]).env("no_proxy", "*");
     shell.env("API", format!("http://{address}/api"));
-    shell.env("AUTH", format!("Authorization: Bearer {TOKEN}"));
+    shell.env("AUTH", format!("Authorization: Bearer {API_TOKEN}"));
     let output = shell.output().unwrap();
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{line}: {output:?}"))
 }
@@ -77,7 +76,7 @@ fn the_curl_lines_of_the_guide_work_during_a_rollout() {
     let _permit = RunPermit::exclusive();
     let deployment = Deployment::new(3);
     let file = std::env::temp_dir().join(format!("muster-api-token-{}", std::process::id()));
-    std::fs::write(&file, format!("the-previous-token\n{TOKEN}\n")).unwrap();
+    std::fs::write(&file, format!("the-previous-token\n{API_TOKEN}\n")).unwrap();
     let start = |node| deployment.start(node, &[("API_TOKEN_FILE", file.to_str().unwrap())]);
     let mut nodes = [0, 1, 2].map(start);
     for node in 0..3 {

@@ -23,14 +23,14 @@ const RESTART: u16 = 1012;
 struct Released(WebSocket<TcpStream>);
 
 impl Released {
-    /// Connects from a page of another origin. Returns the status if the server refuses.
+    /// Connects from a page of the server's origin. Returns the status if the server refuses.
     fn connect(deployment: &Deployment, node: usize, path: &str) -> Result<Self, u16> {
         let address = &deployment.addresses[node][1];
         let stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(WATCHDOG)).unwrap();
         stream.set_nodelay(true).unwrap();
         let mut request = format!("ws://{address}{path}").into_client_request().unwrap();
-        request.headers_mut().insert("Origin", "https://elsewhere.example".parse().unwrap());
+        request.headers_mut().insert("Origin", format!("http://{address}").parse().unwrap());
         match tungstenite::client(request, stream) {
             Ok((socket, _)) => Ok(Self(socket)),
             Err(tungstenite::HandshakeError::Failure(tungstenite::Error::Http(response))) => {
@@ -320,9 +320,9 @@ fn the_api_reaches_rooms_and_users_and_removes_them() {
     }
     // The history is separate from the room of the same name.
     assert_eq!(post("/history?name=rooms&group=lobby", TOKENS[1], b"stored"), 200);
-    assert_eq!(post("/broadcast?group=lobby", TOKENS[1], b"not UTF-8: \xff"), 200);
+    assert_eq!(post("/broadcast?group=lobby", TOKENS[1], "UTF-8: é".as_bytes()), 200);
     for client in [&mut ada, &mut bob, &mut bystander] {
-        client.expect_text("not UTF-8: \u{fffd}");
+        client.expect_text("UTF-8: é");
     }
 
     assert_eq!(post("/remove?members_of=user:ada+%C3%A9&from=lobby", TOKENS[1], b""), 200);
