@@ -201,7 +201,7 @@ async function kick([alice, bob, carol], lines) {
   carol.network.cut()
   await bob.page.evaluate(async () => {
     const { connect } = await import('./muster.js')
-    const chat = connect('socket/bob')
+    const chat = connect(`socket/bob?${location.hash.slice(1)}`)
     await chat.send('user:carol', { say: 'still there?' })
     chat.close()
   })
