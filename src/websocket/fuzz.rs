@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use axum::http::{self, HeaderName, HeaderValue};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::origins::Origins;
 use super::state::decoder::{Decoded, Decoder};
-use super::{Event, Frame, Request, json, request};
+use super::{Event, Frame, Request, json, request, upgrade};
 use crate::delivery::Message;
 use crate::types::{BroadcastId, Incarnation, NodeId, Peer};
 
@@ -39,6 +41,34 @@ fn decode(bytes: &[u8], read_size: usize) -> (Vec<Decoded>, Option<u16>) {
         }
     }
     (frames, None)
+}
+
+/// Fuzzes the checks of a handshake. Each line is a header. An admitted page must be of one of the request's hosts.
+pub fn websocket_handshake(input: &[u8]) -> bool {
+    let mut request = http::Request::new(());
+    for line in input.split(|byte| *byte == b'\n').take(100) {
+        let mut halves = line.splitn(2, |byte| *byte == b':');
+        let name = halves.next().and_then(|name| HeaderName::from_bytes(name).ok());
+        let value = halves.next().and_then(|value| HeaderValue::from_bytes(value.trim_ascii()).ok());
+        if let (Some(name), Some(value)) = (name, value) {
+            request.headers_mut().append(name, value);
+        }
+    }
+    let upgraded = hyper::upgrade::on(&mut request);
+    request.extensions_mut().insert(upgraded);
+    let Ok(upgrade) = upgrade::parse(&mut request.into_parts().0) else { return false };
+    let destination = upgrade.destination();
+    assert!(!destination.hosts.is_empty());
+    if let Some(origin) = upgrade.origin().filter(|origin| Origins::default().allows(origin, &destination)) {
+        let origin = origin.to_ascii_lowercase();
+        assert!(!destination.is_https || origin.starts_with("https://"), "{origin}");
+        let names_host = |host: &&str| {
+            let name = host.rsplit_once(':').map_or(*host, |(name, _)| name);
+            origin.contains(&format!("://{}", name.to_ascii_lowercase()))
+        };
+        assert!(destination.hosts.iter().any(names_host), "{origin}");
+    }
+    true
 }
 
 /// Fuzzes the decoder of a request. As a payload, the input must not alter the object around it.

@@ -110,7 +110,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Upgrade {
 
 /// What a request lacks for a handshake.
 #[derive(Debug, thiserror::Error)]
-enum Lack {
+pub(super) enum Lack {
     #[error("the method {0}")]
     Method(Method),
     #[error(
@@ -150,7 +150,7 @@ impl Lack {
     }
 }
 
-fn parse(parts: &mut Parts) -> Result<Upgrade, Lack> {
+pub(super) fn parse(parts: &mut Parts) -> Result<Upgrade, Lack> {
     let is_http1 = parts.version <= Version::HTTP_11;
     if is_http1 {
         check_http1_upgrade(parts)?;

@@ -38,6 +38,7 @@ targets! {
     #[cfg(feature = "http-api")] http_batch, 20_000, fuzz::http_batch;
     #[cfg(feature = "http-api")] http_query, 10_000, fuzz::http_query;
     #[cfg(feature = "websocket")] websocket_frames, 20_000, fuzz::websocket_frames;
+    #[cfg(feature = "websocket")] websocket_handshake, 10_000, fuzz::websocket_handshake;
     #[cfg(feature = "websocket")] websocket_json, 10_000, fuzz::websocket_json;
     #[cfg(feature = "presence")] presence_batch, 10_000, fuzz::presence_batch;
     #[cfg(feature = "consensus")] cache_strong, 5_000, fuzz::cache_strong;

@@ -63,7 +63,7 @@ pub use crate::transport::tcp::fuzz::{tcp_preamble, tcp_records};
 #[cfg(feature = "tcp-no-provider")]
 pub use crate::transport::tcp::tls::fuzz::tls_pem;
 #[cfg(feature = "websocket")]
-pub use crate::websocket::fuzz::{websocket_frames, websocket_json};
+pub use crate::websocket::fuzz::{websocket_frames, websocket_handshake, websocket_json};
 
 /// Fuzzes the frame decoder. The first byte selects the lane. A decoded head must survive a round trip.
 pub fn wire(input: &[u8]) -> bool {
