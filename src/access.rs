@@ -12,7 +12,7 @@ const MIN_TOKEN_LEN: usize = 16;
 
 /// Decides which requests may use the HTTP API, the metrics or the status page.
 ///
-/// A request that the API admits may use every route and every group, so give each of the three tokens of its own.
+/// A request that the API admits may use every route and every group, so do not share its tokens with the other two.
 #[derive(Clone)]
 pub struct Access {
     /// The tokens' digests, which unlike the tokens have one length. `None` admits every request.
