@@ -59,7 +59,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Router, middleware::from_fn, routing::any, serve::Listener as _};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use muster_router::history::{History, Position, Start};
+use muster_router::history::{History, HistoryError, Position, Start};
 #[cfg(feature = "http-api")]
 use muster_router::http_api::HttpApi;
 use muster_router::websocket::{Client, ClientError, ClientHandle, Event, Frame, Incoming};
@@ -278,8 +278,14 @@ async fn connect_to_history(
         }
         match client.follow(&history, &room, start).await {
             Ok(()) => relay(client, &room, Destination::History(history)).await,
+            Err(ClientError::History(HistoryError::ForeignPosition { .. })) => {
+                Ok(client.send(error_event("the position belongs to another group")).await?)
+            }
             Err(error) if error.is_retryable() => Err(error.into()),
-            Err(error) => Ok(client.send(error_event(error)).await?),
+            Err(error) => {
+                tracing::debug!(%error, "cannot follow a room");
+                Ok(client.send(error_event("cannot follow this room")).await?)
+            }
         }
     })
 }

@@ -13,7 +13,7 @@ use axum::routing::{any, get};
 use axum::{Router, http::StatusCode, serve::ListenerExt};
 use muster_router::cache::{CacheConfig, KeyValue};
 use muster_router::history::{History, Start};
-use muster_router::websocket::{Action, BROWSER_MODULE, Client, Incoming, Request};
+use muster_router::websocket::{Action, BROWSER_MODULE, Client, Incoming, Refusal, Request};
 use muster_router::websocket::{HandlerError as Error, SocketOptions, Sockets, Upgrade, json};
 use muster_router::{Access, Muster, transport::tcp::TcpTransport};
 use serde_json::json;
@@ -121,9 +121,9 @@ async fn handle(app: &App, client: &Client, user: &str, request: &Request<Comman
     let is_direct = room.starts_with("user:");
     let name = room.split_once(':').map_or("", |(_, name)| name);
     match &request.action {
-        _ if name.len() > MAX_NAME_BYTES => return Err("the room's name is too long".into()),
+        _ if name.len() > MAX_NAME_BYTES => return Err(Refusal::new("the room's name is too long").into()),
         Action::Send(Command::Kick(target)) if target.len() > MAX_NAME_BYTES => {
-            return Err("the user's name is too long".into());
+            return Err(Refusal::new("the user's name is too long").into());
         }
         Action::Join if *room == format!("user:{user}") => client.follow(&app.history, room, start).await?,
         Action::Join if room.starts_with("room:") => {
@@ -147,10 +147,10 @@ async fn handle(app: &App, client: &Client, user: &str, request: &Request<Comman
             app.bans.put(&(room.clone(), target.clone()), &user.to_owned()).await?;
             let removal = app.muster.remove_members(format!("user:{target}"), room).await?;
             if !removal.missing.is_empty() {
-                return Err("some servers have not answered; kick the user again later".into());
+                return Err(Refusal::new("some servers have not answered; kick again later").into());
             }
         }
-        _ => return Err("you may not do that in this room".into()),
+        _ => return Err(Refusal::new("you may not do that in this room").into()),
     }
     Ok(())
 }
@@ -167,7 +167,7 @@ async fn enter(app: &App, client: &Client, user: &str, room: &str, start: Start)
 
 async fn check_ban(app: &App, room: &str, user: &str) -> Result<(), Error> {
     match app.bans.get(&(room.to_owned(), user.to_owned())).await? {
-        Some(kicker) => Err(format!("{kicker} has banned you from this room").into()),
+        Some(kicker) => Err(Refusal::new(format!("{kicker} has banned you from this room")).into()),
         None => Ok(()),
     }
 }

@@ -89,7 +89,7 @@ pub(super) async fn serve(connection: Upgraded, node: Arc<Node>, caller: Caller,
             }
             Some(finished) = socket.tasks.join_next() => finished
                 .map(|finished| socket.handle_finished(finished))
-                .map_err(|error| close_frame(CloseCode::Error, &error.to_string())),
+                .map_err(|error| close_frame(CloseCode::Error, &node::conceal(error).to_string())),
             () = sleep_until(deadline) => socket.handle_timeout(),
             _ = stopping.wait_for(|stopping| *stopping) => {
                 Err(close_frame(CloseCode::Restart, "the server is stopping"))

@@ -1,5 +1,6 @@
 //! A client's own presence in one topic.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use muster_router::Muster;
@@ -73,7 +74,9 @@ impl Entry {
 /// before its leaves, so an update that kept the `phx_ref` would remove the user.
 fn meta(muster: &Muster, mut fields: Fields) -> String {
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    let phx_ref = format!("{}/{}", muster.peer(), NEXT.fetch_add(1, Ordering::Relaxed));
+    // Hashed, because clients must not learn the node's name.
+    let node = RandomState::new().hash_one(muster.peer());
+    let phx_ref = format!("{node:016x}/{}", NEXT.fetch_add(1, Ordering::Relaxed));
     fields.insert("phx_ref".into(), phx_ref.into());
     Value::Object(fields).to_string()
 }

@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 use super::super::Feed;
+use super::super::node::conceal;
 use super::super::wire::{Address, Failure};
 use super::queue;
 use super::roster::Roster;
@@ -47,7 +48,7 @@ impl Rooms {
     pub(crate) async fn watch(&self, group: &str, address: Address) -> Result<Feed, Failure> {
         // Start a watcher even if the room exists. A node's watchers share a replica, so afterwards the room's watcher
         // too has every change that finished before this join.
-        let watcher = self.muster.presence(group).watch_with(self.options).await?;
+        let watcher = self.muster.presence(group).watch_with(self.options).await.map_err(conceal)?;
         let room = self.find_or_open(group, watcher);
         let (sender, mut receiver) = queue::channel();
         room.send(sender).await.map_err(|_| "this node has stopped")?;
