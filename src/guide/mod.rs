@@ -16,7 +16,10 @@
 #![cfg_attr(feature = "cache", doc = "* [`zones`]: surviving the loss of a host or an availability zone.")]
 //! * [`timeouts`]: the timeouts, and how they depend on each other.
 #![cfg_attr(feature = "tcp-no-provider", doc = "* [`tcp`]: connecting machines directly.")]
-#![cfg_attr(feature = "tcp-no-provider", doc = "* [`security`]: shared secrets and TLS.")]
+#![cfg_attr(
+    feature = "tcp-no-provider",
+    doc = "* [`security`]: shared secrets, TLS, and the limits of clients."
+)]
 #![cfg_attr(feature = "nats-no-provider", doc = "* [`nats`]: connecting through NATS.")]
 //! * [`own_transport`]: connecting over your own network.
 //! * [`operations`]: probes, rollouts, Kubernetes and metrics.

@@ -95,6 +95,7 @@ impl ClientHandle {
     /// # Errors
     /// * [`ClientError::Join`] for the same causes as [`Muster::join`](crate::Muster::join).
     /// * [`ClientError::TooManyGroups`] at the limit of `max_groups`.
+    /// * [`ClientError::NodeFull`] if the client is in many groups, and the node has no memory for another.
     /// * [`ClientError::Closed`] if the connection is closed.
     /// * [`ClientError::Removed`] if the client was removed from the group, and neither `recv` nor an earlier error has
     ///   told the handler. A handler that knows of a removal can let the client in again.

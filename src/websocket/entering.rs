@@ -7,19 +7,23 @@ use std::sync::Arc;
 
 use super::ClientError;
 use super::connection::{Connection, State};
-use super::guards::Guards;
+use super::guards::{Guards, Joined};
+use super::room_budget::Charge;
 use super::state::RoomId;
 use crate::driver::member::Target;
 use crate::error::JoinError;
-use crate::muster::{Membership, join};
+use crate::muster::join;
 use crate::types::Group;
+
+/// The memory of a room with its membership, apart from the group's name.
+const MEMBERSHIP_BYTES: usize = 512;
 
 /// Dropping it before [`Entering::commit`] undoes the call.
 pub(super) struct Entering<'a> {
     connection: &'a Arc<Connection>,
     group: &'a Group,
     room: RoomId,
-    membership: Option<Membership>,
+    membership: Option<Joined>,
 }
 
 impl<'a> Entering<'a> {
@@ -31,10 +35,11 @@ impl<'a> Entering<'a> {
         group.check(driver.config.max_group_len).map_err(JoinError::from)?;
         let room = connection.update(|state, limits| state.begin_entry(group, limits.options))?;
         let mut entering = Self { connection, group, room, membership: None };
+        let _charge = Charge::for_call(connection, MEMBERSHIP_BYTES + group.as_bytes().len())?;
         let target = Target::Socket(connection.clone());
         // Boxed, so that a handler does not keep the memory of this future for as long as its client is connected.
         let joined = Box::pin(join(driver, group.clone(), Some(connection.id.number), target));
-        entering.membership = Some(joined.await?);
+        entering.membership = Some(Joined { _membership: joined.await?, _charge });
         Ok(entering)
     }
 

@@ -72,7 +72,7 @@ pub enum ClientError {
         /// The limit.
         max: usize,
     },
-    /// The client is in more than 16 groups, and the node has no memory for it to follow, watch or track another.
+    /// The client is in more than 16 groups, and the node has no memory for it to join, follow, watch or track another.
     ///
     /// Such calls of all clients share half of [`max_node_queued_bytes`](super::SocketOptions::max_node_queued_bytes),
     /// and at least 64 MiB.

@@ -1,10 +1,17 @@
 //! The guards of one room. Dropping them ends everything that the client has in the group.
 
+use super::room_budget::Charge;
 use crate::muster::Membership;
+
+/// A membership, with its part of the node's budget for rooms.
+pub(super) struct Joined {
+    pub(super) _membership: Membership,
+    pub(super) _charge: Option<Charge>,
+}
 
 #[derive(Default)]
 pub(super) struct Guards {
-    pub(super) membership: Option<Membership>,
+    pub(super) membership: Option<Joined>,
     #[cfg(feature = "history")]
     pub(super) following: Option<super::history::Following>,
     #[cfg(feature = "presence")]

@@ -38,8 +38,8 @@ use crate::types::Group;
 
 /// The wait before another attempt to subscribe, while the group is unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The memory of a follower with its membership, apart from the group's name.
-const FOLLOWER_BYTES: usize = 2 << 10;
+/// The memory of a follower.
+const FOLLOWER_BYTES: usize = 1536;
 /// The memory of a dispatcher with its empty feed.
 const DISPATCHER_BYTES: usize = 6 << 10;
 
@@ -109,7 +109,7 @@ async fn begin_following(
     static NUMBERS: AtomicU64 = AtomicU64::new(0);
     let layer = &connection.layer;
     let entering = Entering::begin(connection, &group).await?;
-    let charge = Charge::for_call(connection, FOLLOWER_BYTES + group.as_bytes().len())?;
+    let charge = Charge::for_call(connection, FOLLOWER_BYTES)?;
     let subscription = history.subscribe(group.clone(), start).await?;
     let first = layer.encoder.event(Event::Following { group: &group, position: subscription.position() });
     let dispatcher =

@@ -30,7 +30,6 @@ pub(super) struct Layer {
     pub(super) refusals: super::refusals::Refusals,
     #[cfg(feature = "presence")]
     pub(super) rosters: super::presence::Rosters,
-    #[cfg(any(feature = "history", feature = "presence"))]
     pub(super) room_budget: Arc<super::room_budget::RoomBudget>,
     pub(super) writers: Writers,
     _tasks: JoinSet<()>,
@@ -51,7 +50,6 @@ impl Layer {
             Self {
                 muster: muster.clone(),
                 encoder: Encoder::new(options.encode.clone(), metrics.memory.clone(), driver.clone()),
-                #[cfg(any(feature = "history", feature = "presence"))]
                 room_budget: super::room_budget::RoomBudget::new(&options),
                 options,
                 metrics,

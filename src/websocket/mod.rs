@@ -122,7 +122,6 @@ mod probes;
 mod refusals;
 mod request;
 mod rests;
-#[cfg(any(feature = "history", feature = "presence"))]
 mod room_budget;
 mod sockets;
 mod state;

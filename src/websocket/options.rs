@@ -149,6 +149,8 @@ impl SocketOptions {
     /// small messages always pass. When it is used up, larger ones wait. When half of it is, a client is closed with
     /// code 1013 if it has held more than 4 KiB for 10 s in which its handler has received no message.
     ///
+    /// The clients' rooms beyond their first 16 share another half of this memory, and at least 64 MiB.
+    ///
     /// At least 1 MiB. Default: 1 GiB.
     pub fn max_node_queued_bytes(mut self, max: usize) -> Self {
         self.max_node_queued_bytes = max;

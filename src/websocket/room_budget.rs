@@ -1,4 +1,4 @@
-//! The memory that all clients on a node share for what they follow, watch and track.
+//! The memory that all clients on a node share for what they join, follow, watch and track.
 //!
 //! A client's first rooms do not count, so clients with many rooms cannot keep the others out of theirs.
 

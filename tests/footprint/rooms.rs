@@ -1,4 +1,4 @@
-//! The memory of the rooms that many WebSocket clients follow, watch or track.
+//! The memory of the rooms that many WebSocket clients join, follow, watch or track.
 
 use std::time::Duration;
 
@@ -12,10 +12,11 @@ use tokio::time::sleep;
 /// The least budget, which the options below choose.
 const BUDGET: usize = 64 << 20;
 const ROOMS: usize = 1000;
-const MAX_CLIENTS: usize = 16;
+const MAX_CLIENTS: usize = 64;
 
 #[derive(Clone, Copy, Debug)]
 enum Call {
+    Join,
     Follow,
     Watch,
     Track,
@@ -24,6 +25,7 @@ enum Call {
 impl Call {
     async fn enter(self, client: &ClientHandle, history: &History, room: String) -> Result<(), ClientError> {
         match self {
+            Self::Join => client.join(room).await,
             Self::Follow => client.follow(history, room, Start::Now).await,
             Self::Watch => client.watch(room).await,
             Self::Track => {
@@ -51,7 +53,7 @@ async fn connect(sockets: &Sockets) -> ClientHandle {
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn clients_with_many_rooms_share_a_budget_and_leave_others_their_first() {
-    for call in [Call::Follow, Call::Watch, Call::Track] {
+    for call in [Call::Join, Call::Follow, Call::Watch, Call::Track] {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         let node =

@@ -28,9 +28,9 @@ use crate::types::Group;
 const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// The most events of the watcher in one batch, so that a constant stream of them cannot hold it back.
 const MAX_BATCH_EVENTS: usize = 1 << 16;
-/// The memory of a viewer and of an entry, each with its membership, apart from names and metadata.
-const VIEWER_BYTES: usize = 512;
-const ENTRY_BYTES: usize = 2 << 10;
+/// The memory of a viewer and of an entry, apart from names and metadata.
+const VIEWER_BYTES: usize = 128;
+const ENTRY_BYTES: usize = 1536;
 /// The memory of a room's task with its watcher.
 const ROSTER_BYTES: usize = 3 << 10;
 
@@ -84,9 +84,8 @@ pub(super) async fn track(
     let entering = Entering::begin(connection, &group).await?;
     let existing = connection.update(|state, _| state.guards(&group)?.tracked.clone());
     // Longer ones are refused below, for their length.
-    let bytes = ENTRY_BYTES
-        + 2 * (group.as_bytes().len() + key.len().min(MAX_KEY_LEN))
-        + meta.len().min(MAX_META_LEN);
+    let bytes =
+        ENTRY_BYTES + group.as_bytes().len() + 2 * key.len().min(MAX_KEY_LEN) + meta.len().min(MAX_META_LEN);
     if let Some(existing) = existing.filter(|existing| existing.key == key) {
         if let Some(charge) = &mut *existing.charge.lock() {
             charge.grow_to(bytes)?;
@@ -136,7 +135,7 @@ pub(super) async fn watch(
     static NUMBERS: AtomicU64 = AtomicU64::new(0);
     let layer = &connection.layer;
     let entering = Entering::begin(connection, &group).await?;
-    let charge = Charge::for_call(connection, VIEWER_BYTES + group.as_bytes().len())?;
+    let charge = Charge::for_call(connection, VIEWER_BYTES)?;
     // Starting a watcher also brings the room's earlier one up to date. This one is dropped if there is one.
     let options = WatchOptions::default().leave_delay(layer.options.leave_delay);
     let watcher = layer.muster.presence(group.clone()).watch_with(options).await?;

@@ -519,7 +519,6 @@ impl<G: Default> ClientState<G> {
         self.rooms.get(group.as_bytes()).map(|room| &room.guards)
     }
 
-    #[cfg(any(feature = "history", feature = "presence"))]
     pub(super) fn room_count(&self) -> usize {
         self.rooms.count()
     }

@@ -74,7 +74,6 @@ impl<G: Default> Rooms<G> {
         self.rooms.get_mut(index)
     }
 
-    #[cfg(any(feature = "history", feature = "presence"))]
     pub(super) fn count(&self) -> usize {
         self.rooms.len()
     }

@@ -163,7 +163,10 @@ impl Amount {
     }
 
     fn without(self, part: Self) -> Self {
-        Self { records: self.records - part.records, bytes: self.bytes - part.bytes }
+        Self {
+            records: self.records.saturating_sub(part.records),
+            bytes: self.bytes.saturating_sub(part.bytes),
+        }
     }
 
     /// Returns the bytes that the eviction of the records frees at once.
