@@ -16,7 +16,7 @@ use crate::muster::join;
 use crate::types::Group;
 
 /// The memory of a room with its membership, apart from the group's name.
-const MEMBERSHIP_BYTES: usize = 512;
+const MEMBERSHIP_BYTES: usize = 640;
 
 /// Dropping it before [`Entering::commit`] undoes the call.
 pub(super) struct Entering<'a> {
