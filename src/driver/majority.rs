@@ -255,6 +255,20 @@ impl Majority {
         published
     }
 
+    /// Returns the nodes that a peer may be reaching although this one does not, while the nodes disagree about the
+    /// view: the voters, and the nodes that were given up without a sign of their death.
+    pub(super) fn disputed_nodes(&self, driver: &Driver) -> Vec<NodeId> {
+        let mut stable = self.stable.lock();
+        self.follow_view(driver, &mut stable);
+        if stable.is_agreed() {
+            return Vec::new();
+        }
+        let given_up = stable.with_fate(Fate::GivenUp).filter(|peer| driver.gaps.has_vanished(peer));
+        let voters = stable.missing_voters();
+        let outside = given_up.chain(&voters).filter(|peer| stable.in_view(&peer.node).is_none());
+        outside.map(|peer| peer.node.clone()).collect()
+    }
+
     /// See [`StableView::awaits_own_vote`].
     pub(crate) fn awaits_own_vote(&self) -> bool {
         self.stable.lock().awaits_own_vote()

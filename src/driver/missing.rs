@@ -31,6 +31,8 @@ pub(crate) async fn nodes_to_ask(
 pub(crate) fn begin_removal(driver: &Driver, group: &Group) -> VecSet<NodeId> {
     // These may already have been told that no removal has left them out.
     let mut nodes = VecSet::from_iter(driver.unanswered_nodes());
+    // Other results wait for a peer's report of such a node, which takes two heartbeats.
+    nodes.extend(driver.majority.disputed_nodes(driver));
     let absent = driver.gaps.handle_removal(driver, !nodes.is_empty());
     nodes.extend(absent.into_iter().map(|peer| peer.node));
     // The others may have dropped this node unnoticed, so that its side's tables lack their newer members. Only

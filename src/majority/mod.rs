@@ -388,7 +388,7 @@ impl StableView {
     }
 
     /// Returns the voters that are not members.
-    fn missing_voters(&self) -> Vec<Peer> {
+    pub(crate) fn missing_voters(&self) -> Vec<Peer> {
         self.voters.outside(&self.seen.members).into_iter().cloned().collect()
     }
 

@@ -76,10 +76,11 @@ async fn a_node_that_only_the_peers_reach_is_missing() {
     network.heal("b", "c");
     network.cut("c", "d");
     let d = crate::support::start(&network, "d").await;
-    sleep(20 * SECOND).await;
+    sleep(10 * SECOND).await;
     for node in [&a, &d] {
         assert_eq!(node.remove_members("user", "room").await.unwrap().missing, [node_id("c")]);
     }
+    sleep(30 * SECOND).await;
     assert_missing(&a, &["c"]).await;
     network.crash("c");
     sleep(MINUTE).await;
