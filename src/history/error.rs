@@ -37,8 +37,16 @@ pub enum HistoryError {
     ///
     /// The keys that come through one node share half of `max_memory`. A sender is refused while its own take more than
     /// is left of that, so one sender gets a quarter of `max_memory`, and leaves as much to the others.
-    #[error("nothing was published: the sender has too many recent idempotency keys; try again later")]
+    /// All senders together can store about 3,000 short keys a second.
+    #[error(
+        "nothing was published: the sender has too many recent idempotency keys for the memory that others have left; \
+         try again later, or raise max_memory"
+    )]
     TooManyKeys,
+    /// The history is more than half full on this node, and a WebSocket user has written more than once to each of 1,024
+    /// other groups within `max_age`. More such groups would take the memory of other users' groups.
+    #[error("nothing was published: the sender writes to too many groups; try again later")]
+    TooManyGroups,
     /// A string is not a position.
     #[error(transparent)]
     MalformedPosition(#[from] ParsePositionError),
@@ -67,7 +75,7 @@ impl HistoryError {
         match self {
             Self::Join(error) => error.is_retryable(),
             Self::Cache(error) => error.is_retryable(),
-            Self::TooManyKeys => true,
+            Self::TooManyKeys | Self::TooManyGroups => true,
             Self::Config(_)
             | Self::Name(_)
             | Self::PayloadTooLarge { .. }

@@ -186,7 +186,7 @@
 // one sans-IO `feed` per group, which each subscription reads with its own `cursor`. After a network split,
 // `sweeper` starts the merges. `checker` finds the feeds that have missed something, `edits` removes
 // messages, `pages` reads ranges of them, and `groups` lists the groups. `buffers` limits the memory of all feeds,
-// and `key_budget` that of each sender's idempotency keys.
+// `key_budget` that of each sender's idempotency keys, and `group_quota` the number of its groups.
 //
 // Terms, beside those of `cache::operation::log`, such as mark, extent, edit and stamp:
 //
@@ -210,6 +210,8 @@ mod feed;
 mod follower;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
+#[cfg(feature = "websocket")]
+mod group_quota;
 mod groups;
 mod interval;
 #[cfg(any(feature = "websocket", feature = "http-api"))]
@@ -561,6 +563,16 @@ impl History {
         max_bytes: usize,
     ) -> Result<HistoryPage, HistoryError> {
         pages::read(&self.0, group, direction, limit, Some(max_bytes)).await
+    }
+
+    /// Counts a client's message to `group`. Fails if the client writes to so many groups that it could shrink the others.
+    #[cfg(feature = "websocket")]
+    pub(crate) fn admit_sender(&self, sender: &[u8], group: &Group) -> Result<(), HistoryError> {
+        let is_admitted = self.0.senders_groups.lock().admit(sender, group, self.0.driver.now());
+        if is_admitted || self.stats().memory_bytes < self.0.config.max_memory / 2 {
+            return Ok(());
+        }
+        Err(HistoryError::TooManyGroups)
     }
 
     /// Publishes like [`History::publish_if_new`], unless `sender` has used up its share of the memory for keys.

@@ -14,6 +14,8 @@ use super::buffers::Buffers;
 use super::checker::Checker;
 use super::extension::Histories;
 use super::follower::Follower;
+#[cfg(feature = "websocket")]
+use super::group_quota::GroupQuota;
 #[cfg(any(feature = "websocket", feature = "http-api"))]
 use super::key_budget::KeyBudget;
 use super::notice::{Notice, broadcast};
@@ -44,6 +46,8 @@ pub(super) struct Shared {
     pub(super) buffers: Arc<Buffers>,
     #[cfg(any(feature = "websocket", feature = "http-api"))]
     pub(super) keys: Mutex<KeyBudget>,
+    #[cfg(feature = "websocket")]
+    pub(super) senders_groups: Mutex<GroupQuota>,
     /// By partition. One permit is one page.
     fetches: Box<[Semaphore]>,
     /// Tells the checker that notices of any group may be missing.
@@ -61,6 +65,8 @@ impl Shared {
             buffers: histories.map(|histories| histories.buffers.clone()).unwrap_or_default(),
             #[cfg(any(feature = "websocket", feature = "http-api"))]
             keys: Mutex::new(KeyBudget::new(&config, random_seed())),
+            #[cfg(feature = "websocket")]
+            senders_groups: Mutex::new(GroupQuota::new(config.max_age, random_seed())),
             fetches: (0..cache.config().partitions).map(|_| Semaphore::new(FETCHES_PER_PARTITION)).collect(),
             driver,
             cache,

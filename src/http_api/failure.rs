@@ -177,6 +177,7 @@ impl From<HistoryError> for Failure {
             HistoryError::PayloadTooLarge { .. } => Kind::TooLarge,
             HistoryError::Config(_)
             | HistoryError::TooManyKeys
+            | HistoryError::TooManyGroups
             | HistoryError::Superseded
             | HistoryError::Join(_)
             | HistoryError::Cache(_) => Kind::Unavailable,

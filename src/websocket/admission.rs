@@ -35,7 +35,7 @@ pub(super) enum Refusal {
     /// Has the reasons why the check `serving` fails, without any name.
     #[error("{0}")]
     NotServing(String),
-    #[error("the page's origin is not this server's Host; see SocketOptions::allow_origin")]
+    #[error("the page's origin is not this server's Host")]
     Origin,
 }
 

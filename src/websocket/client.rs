@@ -291,7 +291,8 @@ impl ClientHandle {
     /// repeat unconfirmed messages, as the browser module does, use [`ClientHandle::publish_once`].
     ///
     /// # Errors
-    /// [`ClientError::Removed`], or [`ClientError::History`] for the errors of [`History::publish`].
+    /// [`ClientError::Removed`], or [`ClientError::History`] for the errors of [`History::publish`] and for
+    /// [`HistoryError::TooManyGroups`].
     #[cfg(feature = "history")]
     pub async fn publish(
         &self,
@@ -300,6 +301,8 @@ impl ClientHandle {
         payload: impl Into<Bytes>,
     ) -> Result<(), ClientError> {
         let group = self.check_sender(group.into())?;
+        let sender = self.id().number.to_le_bytes();
+        coop::spend_on_error(history.admit_sender(&sender, &group)).await?;
         Box::pin(history.publish(group, payload)).await?;
         Ok(())
     }
@@ -311,8 +314,8 @@ impl ClientHandle {
     ///
     /// # Errors
     /// [`ClientError::Removed`], or [`ClientError::History`] for the errors of [`History::publish_once`]. The key must
-    /// not be empty, and can have 254 bytes together with `sender`. A sender whose keys exceed its share of the
-    /// history's memory gets [`HistoryError::TooManyKeys`], which is retryable.
+    /// not be empty, and can have 254 bytes together with `sender`. A sender that exceeds its share of the
+    /// history's memory gets [`HistoryError::TooManyKeys`] or [`HistoryError::TooManyGroups`], which are retryable.
     #[cfg(feature = "history")]
     pub async fn publish_once(
         &self,
@@ -329,6 +332,7 @@ impl ClientHandle {
             let max = crate::history::MAX_KEY_LEN.saturating_sub(sender.len() + 1);
             return Err(HistoryError::KeyLength { given: key.len(), max }.into());
         }
+        coop::spend_on_error(history.admit_sender(sender.as_bytes(), &group)).await?;
         Box::pin(history.publish_as(sender.as_bytes(), group, &scoped_key, payload.into())).await?;
         Ok(())
     }

@@ -55,6 +55,8 @@ enum Kind {
     /// Sends a large message to each of 5,000 users.
     Sender,
     HttpSender,
+    /// Sends two messages to each of 75,000 users, so that their groups are smaller than the chat's.
+    SmallGroupsSender,
     /// Sends 70,000 tiny messages with long keys and room names.
     KeyFlooder,
     HttpKeyFlooder,
@@ -207,7 +209,11 @@ impl Kind {
             Self::Follower => stored + BUFFERS + rooms + queues,
             Self::Resumer => BUFFERS + FETCHES + rooms,
             Self::HttpReader => PAGES + FETCHES,
-            Self::Sender | Self::HttpSender | Self::KeyFlooder | Self::HttpKeyFlooder => stored + PUBLISHES,
+            Self::Sender
+            | Self::HttpSender
+            | Self::SmallGroupsSender
+            | Self::KeyFlooder
+            | Self::HttpKeyFlooder => stored + PUBLISHES,
             Self::Tracker => rooms,
             Self::Broadcaster => queues,
         }
@@ -276,6 +282,13 @@ impl Kind {
                 let calls =
                     stream::iter(requests).map(|request| server.call(request.unwrap(), Duration::ZERO));
                 assert!(calls.buffered(32).all(async |status| status == 200).await);
+            }
+            Self::SmallGroupsSender => {
+                for room in (0..server.scaled(75_000)).map(room) {
+                    for key in ["1", "2"] {
+                        greedy.send("say", &room, key, &large[..1500]).await;
+                    }
+                }
             }
             Self::KeyFlooder => {
                 for number in 0..server.scaled(70_000) {
@@ -388,6 +401,7 @@ kinds! {
     callers_that_read_large_pages: HttpReader,
     a_client_that_writes_to_many_users: Sender,
     a_caller_that_writes_to_many_users: HttpSender,
+    a_client_that_writes_twice_to_many_users: SmallGroupsSender,
     a_client_with_long_keys: KeyFlooder,
     a_caller_with_long_keys: HttpKeyFlooder,
     a_client_with_large_presence_entries: Tracker,
