@@ -143,5 +143,6 @@ pub use upgrade::Upgrade;
 /// The source of a JavaScript module for browsers that speaks the [default format](json). It has no dependencies.
 ///
 /// It reconnects, notices a silent server, resumes each room, repeats an unconfirmed message under its key, and keeps
-/// the presence list. Serve it as `text/javascript`, or copy `src/websocket/muster.js`, whose header describes its calls.
-pub const BROWSER_MODULE: &str = include_str!("muster.js");
+/// the presence list. Serve it as `text/javascript`, or copy `src/websocket/browser/muster.js`, whose header describes
+/// its calls.
+pub const BROWSER_MODULE: &str = include_str!("browser/muster.js");

@@ -1,16 +1,12 @@
 // The rules of the browser module, with a fake WebSocket and mock timers: node --test muster.test.mjs
 // It needs Node.js 20 and no package.
 import assert from 'node:assert/strict'
-import { readFileSync } from 'node:fs'
 import { afterEach, beforeEach, mock, test } from 'node:test'
-
-// Node.js 20 would load a `.js` file as CommonJS.
-const source = readFileSync(new URL('../../src/websocket/muster.js', import.meta.url), 'utf8')
-const { connect } = await import(`data:text/javascript,${encodeURIComponent(`${source}\n//# sourceURL=muster.js`)}`)
+import { connect } from '../../src/websocket/browser/muster.js'
 
 const ADDRESS = 'ws://chat.test/socket'
 const HEARTBEAT = { type: 'heartbeat', interval: 15_000 }
-let sockets, reported, monotonic, dateOffset
+let sockets, reported, page, monotonic, dateOffset
 
 /** Its methods other than `send` and `close` play the server. */
 class FakeSocket {
@@ -65,6 +61,10 @@ beforeEach(() => {
   monotonic = 0
   dateOffset = 0
   globalThis.WebSocket = FakeSocket
+  page = new EventTarget()
+  globalThis.addEventListener = page.addEventListener.bind(page)
+  globalThis.removeEventListener = page.removeEventListener.bind(page)
+  globalThis.document = {}
   globalThis.reportError = error => reported.push(error.message)
   mock.timers.enable({ apis: ['setTimeout', 'setInterval'] })
   mock.method(Date, 'now', () => monotonic + dateOffset)
@@ -78,6 +78,7 @@ afterEach(() => {
   mock.restoreAll()
 })
 
+const fire = (type, fields) => page.dispatchEvent(Object.assign(new Event(type), fields))
 const settle = () => new Promise(resolve => setImmediate(resolve))
 
 /** Lets time pass. `living` sends heartbeats meanwhile. */
@@ -398,7 +399,6 @@ test('a room is not rejoined after a removal, unless the page joins it', async (
 
 test('a new join gets no event from before the leave, even if the server refuses the leave', async () => {
   const { chat, room, socket, log } = await joined()
-  assert.throws(() => chat.join('r'), /joined already/)
   room.leave()
   const newLog = []
   chat.join('r', recorder(newLog))
@@ -499,4 +499,220 @@ test('a callback can join again, or close the connection', async () => {
   socket.confirm('leave')
   socket.confirm('join')
   assert.deepEqual([chat.state, socket.isClosed, reported], ['closed', true, []])
+})
+
+test('two listeners share one join, and the last to leave leaves', async () => {
+  const [first, second] = [[], []]
+  const chat = connect(ADDRESS)
+  const rooms = [chat.join('r', recorder(first)), chat.join('r', recorder(second))]
+  const socket = await accept()
+  socket.emit(following('p0'), history('p1'))
+  socket.confirm('join')
+  rooms[0].leave()
+  rooms[0].leave()
+  socket.emit(history('p2'))
+  assert.deepEqual([rooms[0].notify(1), await outcome(rooms[0].send(1)), socket.sent], [false, 'unsent', []])
+  assert.deepEqual(rooms.map(room => room.position), ['p1', 'p2'])
+  rooms[1].leave()
+  socket.confirm('leave')
+  assert.deepEqual(first, [['Message', 'p1'], ['Join']])
+  assert.deepEqual(second, [...first, ['Message', 'p2']])
+})
+
+test('a later listener gets the history and the presence, after join has returned and before the next event', async () => {
+  const { chat, socket } = await joined()
+  const ann = { id: '1', key: 'ann', data: 0 }
+  socket.emit(history('p1'), { type: 'message', text: 'old' }, { type: 'reset', cause: 'trimmed', position: 'p4' }, history('p5'))
+  socket.emit({ type: 'presence', entries: [ann] }, { type: 'presence_count', keys: 1, entries: 1 })
+  const state = [['Message', 'p1'], ['Reset', 'trimmed'], ['Message', 'p5'], ['Presence', [ann]], ['Count', { keys: 1, entries: 1 }], ['Join']]
+  const [quiet, busy] = [[], []]
+  const room = chat.join('r', recorder(quiet))
+  assert.deepEqual(quiet, [])
+  await settle()
+  assert.deepEqual([quiet, room.position, room.presence], [state, 'p5', [ann]])
+  chat.join('r', recorder(busy))
+  socket.emit({ type: 'message', text: 'new' })
+  await settle()
+  assert.deepEqual([busy, socket.sent], [[...state, ['Message', 'new']], []])
+})
+
+/** Returns what a further listener of the room `r` is told at its start. */
+async function startOf(chat, position) {
+  const log = []
+  const room = chat.join('r', { ...recorder(log), position })
+  await settle()
+  room.leave()
+  return log.map(([name, value]) => value ?? name)
+}
+
+test('a later listener resumes from its own position, or is told that it cannot', async () => {
+  const chat = connect(ADDRESS)
+  chat.join('r', { position: 'p1' })
+  const socket = await accept()
+  socket.emit(following('p1'), history('p2'), history('p3'))
+  socket.confirm('join', { position: 'p1' })
+  assert.deepEqual(await startOf(chat, 'p1'), ['p2', 'p3', 'Join'])
+  assert.deepEqual(await startOf(chat, 'p2'), ['p3', 'Join'])
+  assert.deepEqual(await startOf(chat, 'p3'), ['Join'])
+  assert.deepEqual(await startOf(chat), ['trimmed', 'p2', 'p3', 'Join'])
+  assert.deepEqual(await startOf(chat, 'p0'), ['lost', 'trimmed', 'p2', 'p3', 'Join'])
+  socket.emit({ type: 'reset', cause: 'lost', position: 'q0' }, following('q0'), history('q1'))
+  socket.confirm('join')
+  assert.deepEqual(await startOf(chat), ['q1', 'Join'])
+  assert.deepEqual(await startOf(chat, 'p3'), ['lost', 'q1', 'Join'])
+})
+
+test('a room keeps 64 KiB for later listeners, which no earlier one can change', async () => {
+  const { chat, socket } = await joined()
+  chat.join('r', { onMessage: data => data.pop() })
+  for (const position of ['p1', 'p2', 'p3']) socket.emit({ type: 'history', position, data: [position], filler: 'x'.repeat(30_000) })
+  assert.deepEqual(await startOf(chat), ['trimmed', ['p2'], ['p3'], 'Join'])
+  assert.deepEqual(await startOf(chat, 'p1'), [['p2'], ['p3'], 'Join'])
+})
+
+test('each listener is told of its own gap, and of the end', async () => {
+  const { chat, socket, log } = await joined()
+  socket.end()
+  const [later, last] = [[], []]
+  chat.join('r', recorder(later))
+  const second = await accept()
+  second.confirm('join', { position: 'p0' })
+  chat.join('r', recorder(last))
+  second.emit({ type: 'removed' })
+  await settle()
+  const end = ['End', 'removed']
+  assert.deepEqual([log, later, last], [[['Join'], ['Gap', 0], end], [['Join'], end], [end]])
+})
+
+test('a callback can add and remove listeners', async () => {
+  const { chat, socket } = await joined()
+  const [added, removed] = [[], []]
+  const first = chat.join('r', {
+    onMessage() {
+      chat.join('r', recorder(added))
+      first.leave()
+      second.leave()
+    },
+  })
+  const second = chat.join('r', recorder(removed))
+  socket.emit(history('p1'), history('p2'))
+  assert.deepEqual([added, removed], [[['Message', 'p1'], ['Join'], ['Message', 'p2']], [['Join']]])
+})
+
+/** Lets time pass until the module gives the socket up, and returns the seconds. */
+async function secondsUntilDropped(socket) {
+  const start = monotonic
+  while (!socket.isClosed) await pass(1000)
+  return (monotonic - start) / 1000
+}
+
+test('each silent connection doubles the wait for a frame, up to 16 intervals', async () => {
+  connect(ADDRESS)
+  const seconds = []
+  for (let count = 0; count < 5; count++) seconds.push(await secondsUntilDropped(await accept()))
+  assert.deepEqual(seconds, [32, 62, 122, 242, 242])
+})
+
+test('the longer wait lasts while frames are slow, and ends once they are prompt', async () => {
+  const { chat, socket } = await joined()
+  await secondsUntilDropped(socket)
+  const second = await accept()
+  for (let count = 0; count < 4; count++) {
+    await pass(37_500)
+    second.emit({ type: 'message', text: 'large' }, HEARTBEAT)
+  }
+  assert.deepEqual([chat.state, sockets.length], ['connected', 2])
+  await pass(61_000, second)
+  assert.equal(await secondsUntilDropped(second), 32)
+})
+
+test('online ends the back-off and resets it, and replaces an open socket', async () => {
+  const chat = connect(ADDRESS)
+  for (let count = 0; count < 7; count++) (await nextAttempt()).end()
+  fire('online')
+  await pass(50)
+  assert.equal(sockets.length, 8)
+  sockets[7].end()
+  await pass(500)
+  sockets[8].emit(HEARTBEAT)
+  await pass(20_000)
+  fire('online')
+  await pass(50)
+  assert.deepEqual([sockets[8].isClosed, sockets.length], [true, 10])
+  chat.close()
+  fire('online')
+  await pass(20_000)
+  assert.deepEqual([chat.state, sockets.length], ['closed', 10])
+})
+
+test('only the back/forward cache suspends a connection, also during the back-off', async () => {
+  const { socket } = await joined()
+  fire('pageshow', { persisted: false })
+  fire('pagehide', { persisted: false })
+  assert(!socket.isClosed)
+  socket.end()
+  fire('pagehide', { persisted: true })
+  await pass(20_000)
+  assert.equal(sockets.length, 1)
+  fire('pageshow', { persisted: true })
+  await pass(50)
+  assert.equal(sockets.length, 2)
+})
+
+test('a failed attempt is told once, whether it ends with an error, a close or both', async () => {
+  const states = []
+  connect(ADDRESS, { onState: (state, close) => states.push(`${state} ${close?.code} ${close?.reason}`) })
+  for (const events of [['error'], ['close'], ['error', 'close']]) {
+    const socket = await nextAttempt()
+    if (events.includes('error')) socket.onerror({ message: '401' })
+    if (events.includes('close')) socket.end()
+  }
+  assert.deepEqual(states, ['reconnecting 1006 401', 'reconnecting 1006 ', 'reconnecting 1006 401'])
+})
+
+test('an error before a final close code does not cause a reconnect', async () => {
+  const { chat, socket } = await joined()
+  socket.onerror({})
+  socket.end(4000)
+  assert.equal(chat.state, 'closed')
+})
+
+test('the connection tells of a gap after a reconnect, once its rooms are joined or have ended', async () => {
+  const gaps = []
+  const { chat, socket } = await joined({ onGap: (...gap) => gaps.push(gap) })
+  chat.join('other')
+  socket.end()
+  const second = await accept()
+  const [first, other] = second.sent
+  second.emit({ type: 'ok', key: first.key })
+  await pass(2000)
+  assert.deepEqual(gaps, [])
+  second.refuse(other.key, false)
+  assert.deepEqual(gaps, [[0, null]])
+  await pass(20_000, second)
+  assert.equal(gaps.length, 1)
+})
+
+test('a room that cannot be joined again delays the notice by 10 s, and repeats it once it is joined', async () => {
+  let gaps = 0
+  const { socket } = await joined({ onGap: () => gaps++ })
+  socket.end()
+  const second = await accept()
+  await pass(9000, second)
+  assert.equal(gaps, 0)
+  await pass(20_000, second)
+  assert.equal(gaps, 1)
+  second.confirm('join', { position: 'p0' })
+  assert.equal(gaps, 2)
+})
+
+test('the connection tells of the gaps that no room hears', async () => {
+  const [gaps, unhandled] = [[], []]
+  const { room, socket } = await joined({ onGap: (...gap) => gaps.push(gap), onUnhandled: frame => unhandled.push(frame.room) })
+  socket.emit({ type: 'gap', missed: 1 }, { type: 'gap', room: 'inbox', missed: 2 }, { type: 'gap', room: null, missed: 3 })
+  room.leave()
+  socket.emit({ type: 'gap', missed: 4 })
+  socket.end()
+  await accept()
+  assert.deepEqual([gaps, unhandled], [[[2, 'inbox'], [3, null], [4, 'r'], [0, null]], ['inbox']])
 })

@@ -1,18 +1,14 @@
 // Rolls `examples/rooms` behind the nginx block of the rooms guide: node nginx_rollout.mjs PATH_OF_SERVER_BINARY
 import assert from 'node:assert/strict'
 import { once } from 'node:events'
-import { readFileSync } from 'node:fs'
 import { WebSocket } from 'ws'
+import { connect } from '../../src/websocket/browser/muster.js'
 import { startAsInGuide } from './nginx_process.mjs'
 import { start, startRooms, untilSettled } from './rooms_cluster.mjs'
 import { range, request, run, until } from './support.mjs'
 import { TOKEN_SECRET_FILE, tokenOf } from './tokens.mjs'
 
 const USERS = 60
-
-// Node.js 20 would load a `.js` file as CommonJS.
-const source = readFileSync(new URL('../../src/websocket/muster.js', import.meta.url), 'utf8')
-const { connect } = await import(`data:text/javascript,${encodeURIComponent(source)}`)
 
 run('rollout behind nginx', async () => {
   const nodes = await startRooms({ TOKEN_SECRET_FILE })
@@ -21,7 +17,6 @@ run('rollout behind nginx', async () => {
   globalThis.WebSocket = class extends WebSocket {
     constructor(url) {
       super(url, { origin: `http://${site}`, headers: { host: site } })
-      this.on('error', () => {})
     }
   }
   const users = range(USERS).map(number => {

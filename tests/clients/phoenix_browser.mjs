@@ -1,5 +1,6 @@
 // Drives `examples/phoenix` with phoenix.js in Chromium, for `phoenix.mjs`. A browser checks the handshake more strictly
 // than the package `ws`.
+/* global Phoenix, log, presence, room */
 import assert from 'node:assert/strict'
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'

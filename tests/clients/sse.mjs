@@ -5,7 +5,7 @@ import net from 'node:net'
 import { setTimeout as sleep } from 'node:timers/promises'
 import { launch } from './browser.mjs'
 import { data, openSource, post, publish, startPages } from './event_source.mjs'
-import { kill, range, request, run, startBalancer, startCluster, startServer, until, untilStarted } from './support.mjs'
+import { kill, range, run, startBalancer, startCluster, startServer, until, untilStarted } from './support.mjs'
 
 /** One page for each origin. Chromium gives an origin at most six connections. */
 const pages = new Map()

@@ -1,0 +1,218 @@
+export type ConnectOptions = {
+    /**
+     * The state was 'connecting', and is now 'connected',
+     * 'reconnecting' or, for good, 'closed'. The last two come with `close`. Each failed attempt repeats 'reconnecting'.
+     * Browsers hide the status of a refused handshake, so a 401 has the code 1006, like a server that is down.
+     */
+    onState?: (state: State, close?: Close) => void;
+    /**
+     * Broadcasts are missing, or may be if `missed` is 0,
+     * in a group that only the server has joined, or in any if `group` is null. After a reconnect it is called once, when
+     * all rooms are joined again. If that takes more than 10 s, it is called at that time too.
+     */
+    onGap?: (missed: number, group: string | null) => void;
+    /**
+     * A JSON object that is for no joined room, such as
+     * the error of a `notify`.
+     */
+    onUnhandled?: (frame: Record<string, unknown>) => void;
+    /**
+     * The subprotocols to offer. The server must choose one.
+     */
+    protocols?: PerAttempt<string | string[]>;
+    /**
+     * The server's `max_message_bytes`, by default 64 KiB. A larger message fails here,
+     * because the server would close the connection for good.
+     */
+    maxMessageBytes?: number;
+};
+export type Connection = {
+    /**
+     * The current state.
+     */
+    state: State;
+    /**
+     *   Returns a room, which is joined again after each reconnect and resumes where it was. Throws if the connection is
+     *   closed. Several calls with one name share one membership, and each has its own callbacks, position and `leave`. A
+     *   later one starts with the presence list and the history messages that the room has received, up to the last 64 KiB.
+     *   It gets the reset 'lost' first if its `position` is not among them, and 'trimmed' if they lack the beginning.
+     */
+    join: <Data = unknown, Meta = unknown>(name: string, options?: RoomOptions<Data, Meta>) => Room<Meta>;
+    /**
+     * Like a room's `send`, for a room that need not be
+     * joined, such as another user's inbox.
+     */
+    send: (name: string, data: unknown) => Promise<void>;
+    /**
+     * Closes the connection. Unconfirmed messages reject.
+     */
+    close: () => void;
+};
+export type RoomOptions<Data = unknown, Meta = unknown> = {
+    /**
+     * An earlier `room.position` to resume from.
+     */
+    position?: string | undefined;
+    /**
+     * The server has confirmed a join, the first or a later one.
+     */
+    onJoin?: () => void;
+    /**
+     * A history's next message (`frame.type` is
+     * 'history'), or a broadcast ('message'). `data` is a JSON value, a string or a Uint8Array, as the server has encoded it.
+     */
+    onMessage?: (data: Data, frame: MessageFrame) => void;
+    /**
+     * Broadcasts are missing, or may be if `missed` is 0, as after each
+     * reconnect. Reload what they keep up to date. Reconnects lose no history messages.
+     */
+    onGap?: (missed: number) => void;
+    /**
+     * 'trimmed': some history messages are skipped here, so show that.
+     * 'lost': clear the display. The room then starts again as if it were joined without a position.
+     */
+    onReset?: (cause: ResetCause) => void;
+    /**
+     * The whole list. A user has one entry for each
+     * connection.
+     */
+    onPresence?: (entries: PresenceEntry<Meta>[]) => void;
+    /**
+     * The numbers of users and of their connections, if the server sends only
+     * those.
+     */
+    onCount?: (count: Count) => void;
+    /**
+     * The room is not joined again: the server has 'removed'
+     * the client or 'refused' the join, or the connection is 'closed'.
+     */
+    onEnd?: (cause: EndCause, reason: string) => void;
+};
+export type Room<Meta = unknown> = {
+    /**
+     * The position of the last history message that this room has received.
+     */
+    position: string | undefined;
+    /**
+     * The current list.
+     */
+    presence: PresenceEntry<Meta>[];
+    /**
+     * Sends a JSON value, and resolves once the server has confirmed it. A
+     * room's messages go out in order, one at a time. Each is repeated under its key for up to a minute after this call.
+     * The promise rejects with a `SendError`.
+     */
+    send: (data: unknown) => Promise<void>;
+    /**
+     * Sends a value such as "typing" at once, without a key, a confirmation or
+     * a repeat. Returns false if it is dropped, because the room is not joined right now or the socket is full.
+     */
+    notify: (data: unknown) => boolean;
+    /**
+     * Ends the room's callbacks at once. The last to call it leaves the room on the server,
+     * after the earlier messages.
+     */
+    leave: () => void;
+};
+export type PerAttempt<T> = T | (() => T | Promise<T>);
+export type State = 'connecting' | 'connected' | 'reconnecting' | 'closed';
+export type Close = {
+    code: number;
+    reason: string;
+};
+export type ResetCause = 'trimmed' | 'lost';
+export type EndCause = 'removed' | 'refused' | 'closed';
+export type Count = {
+    keys: number;
+    entries: number;
+};
+export type PresenceEntry<Meta = unknown> = {
+    id: string;
+    key: string;
+    data: Meta;
+};
+export type Payload = {
+    data?: unknown;
+    text?: string;
+    base64?: string;
+};
+export type BroadcastFrame = {
+    type: 'message';
+    room: string;
+    headers?: Record<string, string>;
+} & Payload;
+export type HistoryFrame = {
+    type: 'history';
+    room: string;
+    position: string;
+    former?: string;
+} & Payload;
+export type MessageFrame = BroadcastFrame | HistoryFrame;
+export type RoomFrame = MessageFrame | {
+    type: 'gap';
+    room: string | null;
+    missed: number;
+} | {
+    type: 'following';
+    room: string;
+    position: string;
+} | {
+    type: 'reset';
+    room: string;
+    position: string;
+    cause: ResetCause;
+} | {
+    type: 'presence';
+    room: string;
+    entries: ({
+        id: string;
+        key: string;
+    } & Payload)[];
+} | {
+    type: 'presence_diff';
+    room: string;
+    joined: ({
+        id: string;
+        key: string;
+    } & Payload)[];
+    left: string[];
+} | {
+    type: 'presence_count';
+    room: string;
+    keys: number;
+    entries: number;
+} | {
+    type: 'removed';
+    room: string | null;
+};
+export type ReplyFrame = {
+    type: 'ok';
+    key: string;
+} | {
+    type: 'error';
+    key: string | null;
+    error: string;
+    retry: boolean;
+};
+/** The error of a message that was not confirmed. */
+export declare class SendError extends Error {
+    outcome: "refused" | "unknown" | "unsent";
+    /** @override */
+    name: string;
+    /**
+     * @param {'unsent' | 'refused' | 'unknown'} outcome
+     * @param {string} reason
+     */
+    constructor(outcome: 'unsent' | 'refused' | 'unknown', reason: string);
+}
+/**
+ * Opens a connection, and opens it again until `close` or a close code that forbids it. It reconnects at once when the
+ * browser goes online, and is disconnected while the page is in the back/forward cache.
+ *
+ * It uses the global `WebSocket`. Before Node.js 22, set that to the class of the package `ws`.
+ *
+ * @param {PerAttempt<string | URL>} url It may be relative to the page's base URL.
+ * @param {ConnectOptions} [options]
+ * @returns {Connection}
+ */
+export declare function connect(url: PerAttempt<string | URL>, options?: ConnectOptions): Connection;

@@ -1,0 +1,12 @@
+// The lints of the browser module and of this folder: npm run lint. The paths start at the repository's root.
+import js from '@eslint/js'
+import globals from 'globals'
+
+export default [
+  js.configs.recommended,
+  { rules: { eqeqeq: 'error', 'no-var': 'error', 'prefer-const': 'error' } },
+  { rules: { 'no-unused-vars': ['error', { varsIgnorePattern: '^_' }] } },
+  { files: ['src/**'], languageOptions: { ecmaVersion: 2022, globals: globals.browser } },
+  // The tests pass functions to Chromium.
+  { files: ['tests/**'], languageOptions: { globals: { ...globals.nodeBuiltin, ...globals.browser } } },
+]
