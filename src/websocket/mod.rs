@@ -2,7 +2,7 @@
 //!
 //! [`Sockets`] accepts a client and runs your handler for it. The handler says what the client receives, and handles
 //! its messages. The layer does the rest: encoding, writing, heartbeats, slow clients, limits, removals and stopping.
-//! The [rooms guide](crate::guide::rooms) builds a whole chat with it.
+//! The [rooms guide](crate::guide::rooms) builds a whole chat with it. [`TestClient`] tests a handler without a port.
 //!
 //! # Examples
 //! ```
@@ -129,6 +129,7 @@ mod stream;
 #[cfg(feature = "history")]
 mod subscription_reader;
 mod task;
+mod test_client;
 mod upgrade;
 mod writer;
 
@@ -138,6 +139,7 @@ pub use event::{Event, Frame, Incoming};
 pub use options::SocketOptions;
 pub use request::{Action, Request};
 pub use sockets::Sockets;
+pub use test_client::{TestClient, TestError};
 pub use upgrade::Upgrade;
 
 /// The source of a JavaScript module for browsers that speaks the [default format](json). It has no dependencies.

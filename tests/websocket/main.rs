@@ -21,3 +21,4 @@ mod slow_clients;
 mod streams;
 #[path = "../support/mod.rs"]
 mod support;
+mod test_client;
