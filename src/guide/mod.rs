@@ -2,6 +2,7 @@
 //!
 //! * [`concepts`]: nodes, groups and replicas, and which feature to choose. Start here.
 //! * [`rooms`]: a WebSocket chat on three processes.
+//! * [`format`](mod@format): the JSON frames of that chat, for clients in other languages.
 //! * [`inbox`]: receiving broadcasts if you serve the sockets yourself.
 //! * [`sending`]: streams of broadcasts, and requests to other nodes.
 //! * [`publishing`]: publishing from other processes over HTTP.
@@ -138,6 +139,13 @@ pub mod failures {
     //! [zones]: crate::guide::zones
     //!
     #![doc = include_str!("failures.md")]
+}
+
+pub mod format {
+    #![cfg_attr(feature = "websocket", doc = "[websocket-module]: crate::websocket")]
+    //! [websocket-module]: crate#cargo-features
+    //!
+    #![doc = include_str!("format.md")]
 }
 
 #[cfg(feature = "cache")]
@@ -353,8 +361,7 @@ pub mod rooms {
     //! [concepts]: crate::guide::concepts
     //! [exceptions]: crate::guide::failures#the-two-exceptions-to-the-guarantee
     //! [failures]: crate::guide::failures
-    #![cfg_attr(feature = "websocket", doc = "[format]: crate::websocket::json")]
-    //! [format]: crate#cargo-features
+    //! [format]: crate::guide::format
     //! [gaps]: crate::guide::inbox#gaps
     //! [history]: crate::guide::history
     //! [inbox]: crate::guide::inbox

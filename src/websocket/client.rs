@@ -4,15 +4,16 @@ use std::fmt;
 use std::future::poll_fn;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::connection::Connection;
 use super::entering::Entering;
-use super::error::is_retryable;
+use super::failure::{Failure, INVALID};
 use super::state::{Account, Close, Encoding, Mode, prefix};
-use super::{ClientError, Event, Frame, HandlerError, Incoming, request};
+use super::{ClientError, Event, Frame, HandlerError, Incoming, Reply, ReplyTo, request};
 #[cfg(feature = "history")]
 use crate::history::{History, HistoryError, Start};
 use crate::muster::{BroadcastOptions, Receipt};
@@ -75,8 +76,13 @@ impl Client {
                     let key = request::key_of(frame.as_bytes());
                     let layer = &self.0.0.layer;
                     layer.errors.record_invalid_message(self.id(), &error, layer.now());
-                    let message = "invalid message";
-                    self.0.0.notify(Event::Error { key: key.as_deref(), message, is_retryable: false });
+                    self.0.0.notify(Event::Error {
+                        key: key.as_deref(),
+                        message: "invalid message",
+                        is_retryable: false,
+                        code: INVALID,
+                        is_outcome_unknown: false,
+                    });
                 }
             }
         }
@@ -303,7 +309,11 @@ impl ClientHandle {
         let group = self.check_sender(group.into())?;
         let sender = self.id().number.to_le_bytes();
         coop::spend_on_error(history.admit_sender(&sender, &group)).await?;
-        Box::pin(history.publish(group, payload)).await?;
+        let published = Box::pin(history.publish(group, payload)).await;
+        if published.as_ref().is_err_and(|error| error.applied() != crate::cache::Applied::No) {
+            self.0.has_unkeyed_publish.store(true, Ordering::Relaxed);
+        }
+        published?;
         Ok(())
     }
 
@@ -359,30 +369,52 @@ impl ClientHandle {
         self.send_encoded(&encoding).await
     }
 
-    /// Tells the client the result of its request with this `key`: [`Event::Confirmation`] or [`Event::Error`].
+    /// Tells the client the result of a request: [`Event::Confirmation`] or [`Event::Error`].
     ///
-    /// An empty key gets no confirmation, but an error. The client gets the text of a [`Refusal`](super::Refusal). For
-    /// any other error it gets `internal error`, and the error is [logged](HandlerError).
+    /// `to` is the [`Request`](super::Request), and a success is then a [`Reply`], which can carry data. It can also be
+    /// only the request's key, and a success is then `()`. An empty key gets no confirmation, but an error. If the
+    /// client has gone, nothing is sent, and the handler can go on with its remaining messages.
     ///
-    /// The client is told to retry after a [retryable](ClientError::is_retryable) `ClientError`, and after a cache call
-    /// that has had no effect and may succeed later. If it has gone, nothing is sent, and the handler can go on with its
-    /// remaining messages.
+    /// The client gets the text and the code of a [`Refusal`](super::Refusal). For any other error it gets
+    /// `internal error`, and the error is [logged](HandlerError). It is told to repeat the request only if that is safe:
+    ///
+    /// | error | outcome | repeated |
+    /// |---|---|---|
+    /// | a `Refusal` | refused | if it is temporary |
+    /// | a permanent one of this library, such as a bad name | refused | no |
+    /// | a temporary one of this library that has changed nothing | refused | yes |
+    /// | that of a `publish_once` on this client that may have stored the message | unknown | yes |
+    /// | any other, such as your database's | unknown | only a `Request` to join or to leave |
+    ///
+    /// The error describes only the call that has failed. So make the request's earlier steps safe to repeat.
     ///
     /// # Cancel safety
     /// The same as [`ClientHandle::send`].
-    pub async fn reply(&self, key: &str, result: Result<(), HandlerError>) {
-        let encoder = &self.0.layer.encoder;
+    pub async fn reply<To: ReplyTo>(&self, to: To, result: Result<To::Success, HandlerError>) {
+        self.answer(to.key(), to.is_idempotent(), result.map(Into::into)).await;
+    }
+
+    pub(super) async fn answer(&self, key: &str, is_idempotent: bool, result: Result<Reply, HandlerError>) {
         let key = Some(key).filter(|key| !key.is_empty());
         let encoding = match (result, key) {
-            (Ok(()), None) => return,
-            (Ok(()), Some(key)) => encoder.event(Event::Confirmation { key }),
-            (Err(error), key) => {
-                let is_retryable = is_retryable(&error);
-                let message = self.0.disclose("a client's request has failed", &error);
-                encoder.event(Event::Error { key, message: prefix(message, MAX_ERROR_LEN), is_retryable })
+            (Ok(_), None) => return,
+            (Ok(reply), Some(key)) => {
+                self.0.layer.encoder.event(Event::Confirmation { key, data: reply.data.as_ref() })
             }
+            (Err(error), key) => self.encode_error(key, is_idempotent, &error),
         };
         let _closed = self.send_encoded(&encoding).await;
+    }
+
+    fn encode_error(&self, key: Option<&str>, is_idempotent: bool, error: &HandlerError) -> Encoding {
+        let failure = Failure::of(error, self.0.has_unkeyed_publish.load(Ordering::Relaxed));
+        self.0.layer.encoder.event(Event::Error {
+            key,
+            message: prefix(self.0.disclose("a client's request has failed", error), MAX_ERROR_LEN),
+            is_retryable: failure.is_retryable(is_idempotent),
+            code: failure.code,
+            is_outcome_unknown: failure.is_outcome_unknown,
+        })
     }
 
     async fn send_encoded(&self, encoding: &Encoding) -> Result<(), ClientError> {
@@ -401,7 +433,7 @@ impl ClientHandle {
 
     /// Closes the connection after the queued frames. Does nothing if it is closing already.
     ///
-    /// `code` tells the client [whether to reconnect](super::json#close-codes). `reason` is cut to 123 bytes.
+    /// `code` tells the client [whether to reconnect](crate::guide::format#close-codes). `reason` is cut to 123 bytes.
     ///
     /// # Errors
     /// Returns [`ClientError::CloseCode`] if the protocol does not allow `code`.

@@ -5,6 +5,7 @@
 
 use std::hint::black_box;
 use std::pin::pin;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -29,6 +30,8 @@ pub(super) struct Connection {
     pub(super) layer: Arc<Layer>,
     pub(super) id: MemberId,
     pub(super) stream: SharedStream,
+    /// True once a publish without a key has failed and may be stored. Its error looks like that of one with a key.
+    pub(super) has_unkeyed_publish: AtomicBool,
     locked: Mutex<Locked>,
     /// Wakes the callers of [`Connection::until`].
     changed: Notify,
@@ -53,6 +56,7 @@ impl Connection {
             id: layer.muster.new_member(),
             layer,
             stream: SharedStream::new(stream),
+            has_unkeyed_publish: AtomicBool::new(false),
             locked: Mutex::new(Locked { state, task: None, receiver: None, counted_bytes: 0 }),
             changed: Notify::new(),
             this: this.clone(),

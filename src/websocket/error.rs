@@ -17,7 +17,8 @@ pub(super) const INTERNAL_ERROR: &str = "internal error";
 /// counts the rest.
 pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
 
-/// An error whose text is meant for the client. It is not logged.
+/// An error that is meant for the client: a text for its user, and a code for its program. It says that the request has
+/// had no effect, and is not logged.
 ///
 /// Pass it to [`reply`](super::ClientHandle::reply), or return it from the handler to make it the reason of the close.
 /// It must be the [`HandlerError`] itself: inside another error, it stays as secret as that one.
@@ -28,7 +29,7 @@ pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
 ///
 /// fn check_length(text: &str) -> Result<(), HandlerError> {
 ///     if text.len() > 500 {
-///         return Err(Refusal::new("the message is too long").into());
+///         return Err(Refusal::new("the message is too long").with_code("too_long").into());
 ///     }
 ///     Ok(())
 /// }
@@ -37,12 +38,37 @@ pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
 #[error("{text}")]
 pub struct Refusal {
     text: String,
+    code: &'static str,
+    is_temporary: bool,
 }
 
 impl Refusal {
-    /// Creates a refusal. A reply has the first 300 bytes of `text`, and a close frame the first 123.
+    /// Creates a final refusal with the code `refused`. A reply has the first 300 bytes of `text`, and a close frame
+    /// the first 123.
     pub fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into() }
+        Self { text: text.into(), code: "refused", is_temporary: false }
+    }
+
+    /// Sets the code, such as `banned`. The layer has [a few of its own](crate::guide::format#errors).
+    #[must_use]
+    pub fn with_code(self, code: &'static str) -> Self {
+        Self { code, ..self }
+    }
+
+    /// Makes the refusal temporary, so that the client repeats the request after a back-off.
+    #[must_use]
+    pub fn temporary(self) -> Self {
+        Self { is_temporary: true, ..self }
+    }
+
+    /// Returns the code.
+    pub fn code(&self) -> &'static str {
+        self.code
+    }
+
+    /// Returns `true` if the request may succeed later.
+    pub fn is_temporary(&self) -> bool {
+        self.is_temporary
     }
 
     /// Returns the text for the client.
@@ -118,15 +144,6 @@ impl ClientError {
             ),
         }
     }
-}
-
-/// True if a request that has failed with `error` should be repeated.
-pub(super) fn is_retryable(error: &HandlerError) -> bool {
-    #[cfg(feature = "cache")]
-    if let Some(error) = error.downcast_ref::<crate::cache::CacheError>() {
-        return error.is_retryable() && error.applied() == crate::cache::Applied::No;
-    }
-    error.downcast_ref().is_some_and(ClientError::is_retryable)
 }
 
 /// A node that stops fails its calls for good, but the client can repeat them on another.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde_json::Value;
 
 use crate::delivery::Message;
 #[cfg(feature = "history")]
@@ -154,6 +155,8 @@ pub enum Event<'a> {
     Confirmation {
         /// The key that the client gave its request.
         key: &'a str,
+        /// The data of the [`Reply`](super::Reply), if it has any.
+        data: Option<&'a Value>,
     },
     /// A request has failed, or a message could not be decoded.
     #[non_exhaustive]
@@ -164,5 +167,9 @@ pub enum Event<'a> {
         message: &'a str,
         /// True if the client should repeat the request under the same key.
         is_retryable: bool,
+        /// The code of a `Refusal`, or else one of [the layer's](crate::guide::format#errors).
+        code: &'a str,
+        /// True if the request may have taken effect.
+        is_outcome_unknown: bool,
     },
 }

@@ -87,5 +87,6 @@ pub fn websocket_json(input: &[u8]) -> bool {
     let key = request::key_of(input);
     let Ok(request) = serde_json::from_slice::<Request<Value>>(input) else { return false };
     assert!(key.is_none_or(|key| key == request.key));
+    assert!(request.params::<Box<RawValue>>().is_ok());
     true
 }

@@ -1,59 +1,6 @@
 //! The default format, in which each frame is one JSON object. The [browser module](super::BROWSER_MODULE) speaks it.
 //!
-//! # From the server
-//!
-//! A client must ignore the types and fields that it does not know.
-//!
-//! | `type` | other fields | meaning |
-//! |---|---|---|
-//! | `message` | `room`, the payload, and `headers` if there are any | a broadcast |
-//! | `gap` | `room` (`null` for all), `missed` (0 if the loss is only possible) | Broadcasts are or may be missing, so reload. |
-//! | `following` | `room`, `position` | The room's history continues after this position. |
-//! | `history` | `room`, `position`, the payload, and `former` if a heal has moved the message | the history's next message |
-//! | `reset` | `room`, `position`, `cause` (`trimmed` or `lost`) | The history continues elsewhere. |
-//! | `presence` | `room`, `entries` | everyone in the room; replaces the list |
-//! | `presence_diff` | `room`, `joined` (new or changed entries), `left` (ids) | changes to that list |
-//! | `presence_count` | `room`, `keys`, `entries` | the numbers of users and of their connections |
-//! | `removed` | `room` (`null` for all) | The application has removed the client. |
-//! | `heartbeat` | `interval`, in milliseconds | The server is alive, and sends a frame at least this often. |
-//! | `ok` | `key` | The request has succeeded. |
-//! | `error` | `key` (`null` if unknown), `error`, `retry` | It has failed. If `retry` is true, repeat it under the same key. |
-//!
-//! A *payload* is one of three fields: `text` if it is UTF-8, and otherwise `base64`. With [`embed`], a payload that is
-//! JSON is the value of `data`. A presence entry has an opaque `id`, `key`, and its metadata as a payload. In names and
-//! headers, U+FFFD replaces bytes that are not UTF-8. An `error` is the text of a [`Refusal`](super::Refusal), or else
-//! `internal error` or `invalid message`.
-//!
-//! **The last `position` that a client has received for a room is safe to resume from**, on any node. A confirmation
-//! carries none, because earlier messages of other senders may still be on their way. The sender receives its own
-//! message in its place instead.
-//!
-//! # From the client
-//!
-//! [`Request`](super::Request) decodes these. They do only what the handler then does.
-//!
-//! | `type` | other fields | asks to |
-//! |---|---|---|
-//! | `join` | `room`, and `position` to resume from | receive the room |
-//! | `leave` | `room` | stop receiving it |
-//! | `send` | `room`, `data` (any JSON value) | pass the application's own message to the handler |
-//!
-//! Each may have a `key`, a string that the `ok` or `error` repeats. Draw it at random, and repeat a request only within
-//! the history's `idempotency_window`, which is two minutes by default.
-//!
-//! # Close codes
-//!
-//! | code | cause | reconnect |
-//! |---|---|---|
-//! | 1000 | The handler has returned `Ok`. | no |
-//! | 1002, 1007, 1009 | The client has broken the protocol, or sent invalid UTF-8 or too large a message. | no |
-//! | 1008 | [`close_members`](crate::Muster::close_members) has closed the client. | no |
-//! | 1003, 4000 to 4999 | free for [`close`](super::ClientHandle::close) | no |
-//! | 1011 | The handler has failed or panicked. | yes |
-//! | 1012 | The server is stopping, or was cut off and may have missed a removal. | yes |
-//! | 1013 | The server is full, is not ready or lacks the majority for a history, the client is silent or slow, or its messages have waited for too long. | yes |
-//! | 3000 to 3999 | free for `close` | yes |
-//! | any other, or no close frame | The network or a proxy has ended the connection. | yes |
+//! Its [guide](crate::guide::format) has all frames, errors and close codes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -61,6 +8,7 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
+use serde_json::Value;
 use serde_json::value::RawValue;
 #[cfg(feature = "presence")]
 use xxhash_rust::xxh3::xxh3_128;
@@ -171,11 +119,15 @@ enum Object<'a> {
     },
     Ok {
         key: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        data: Option<&'a Value>,
     },
     Error {
         key: Option<&'a str>,
         error: &'a str,
         retry: bool,
+        code: &'a str,
+        outcome: &'a str,
     },
 }
 
@@ -225,9 +177,10 @@ fn to_frame(event: Event<'_>, to_payload: ToPayload) -> Option<Frame> {
         }
         Event::Removed { group } => Object::Removed { room: group.map(name) },
         Event::Heartbeat { interval } => Object::Heartbeat { interval: interval.as_millis() },
-        Event::Confirmation { key } => Object::Ok { key },
-        Event::Error { key, message, is_retryable } => {
-            Object::Error { key, error: message, retry: is_retryable }
+        Event::Confirmation { key, data } => Object::Ok { key, data },
+        Event::Error { key, message, is_retryable, code, is_outcome_unknown } => {
+            let outcome = if is_outcome_unknown { "unknown" } else { "refused" };
+            Object::Error { key, error: message, retry: is_retryable, code, outcome }
         }
     };
     // This cannot fail, because every key of a map is a string.

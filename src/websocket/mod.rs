@@ -80,7 +80,8 @@
 //! | [`Sockets::stop`], or the scope stops | It is closed with a code that makes it reconnect. |
 //!
 //! A closed client leaves presence at once. It stays a member of its groups until its handler has finished with its
-//! messages, for a minute at most, so that a removal still stops them. [`json`](json#close-codes) lists the close codes.
+//! messages, for a minute at most, so that a removal still stops them. The [format's guide](crate::guide::format#close-codes)
+//! lists the close codes.
 
 // `sockets` admits a client (`admission`, `upgrade`) and starts its `task`, which reads the stream and polls the
 // handler. `state` makes all decisions about one client, and `connection` holds that state under a lock. The router's
@@ -101,6 +102,7 @@ mod error;
 mod error_log;
 mod event;
 pub(crate) mod extension;
+mod failure;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
 mod guards;
@@ -120,6 +122,7 @@ mod presence;
 mod probes;
 #[cfg(feature = "history")]
 mod refusals;
+mod reply;
 mod request;
 mod rests;
 mod room_budget;
@@ -137,6 +140,7 @@ pub use client::{Client, ClientHandle};
 pub use error::{ClientError, HandlerError, Refusal, StopTimeout};
 pub use event::{Event, Frame, Incoming};
 pub use options::SocketOptions;
+pub use reply::{Reply, ReplyTo};
 pub use request::{Action, Request};
 pub use sockets::Sockets;
 pub use test_client::{TestClient, TestError};

@@ -1,11 +1,15 @@
 //! A client's request in the default format.
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, de};
+use serde_json::value::RawValue;
 
+use super::Refusal;
+use super::failure::INVALID;
 #[cfg(feature = "history")]
 use crate::history::Position;
 
-/// A client's request in the [default format](super::json#from-the-client), for
+/// A client's request in the [default format](crate::guide::format#from-the-client), for
 /// [`Client::recv_json`](super::Client::recv_json). `T` is the type of the application's own messages.
 ///
 /// It is only what the client asks for. The handler checks that the client may do it, does it, and calls
@@ -22,6 +26,20 @@ pub struct Request<T> {
     pub position: Option<Position>,
     /// The operation.
     pub action: Action<T>,
+    /// As JSON text, because a tree of values can take many times the message's size.
+    params: Option<Box<str>>,
+}
+
+impl<T> Request<T> {
+    /// Decodes the `params` of a join, which can be any JSON value. Without any, it decodes `null`, so use an `Option`
+    /// if they may be missing.
+    ///
+    /// # Errors
+    /// Returns a [`Refusal`] with the code `invalid` if they are no `P`.
+    pub fn params<P: DeserializeOwned>(&self) -> Result<P, Refusal> {
+        let params = self.params.as_deref().unwrap_or("null");
+        serde_json::from_str(params).map_err(|_| Refusal::new("invalid parameters").with_code(INVALID))
+    }
 }
 
 /// The operation of a [`Request`].
@@ -55,6 +73,7 @@ struct Fields<T> {
     position: Option<Position>,
     #[serde(default = "Option::default", deserialize_with = "present", bound = "T: Deserialize<'de>")]
     data: Option<T>,
+    params: Option<Box<RawValue>>,
 }
 
 /// Keeps a `null` for `T` to decode, which `Option` would take for a missing field.
@@ -76,6 +95,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Request<T> {
             #[cfg(feature = "history")]
             position: fields.position,
             action,
+            params: fields.params.map(Into::into),
         })
     }
 }

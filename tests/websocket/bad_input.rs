@@ -110,7 +110,7 @@ async fn a_bad_request_gets_a_fixed_error_with_its_key() {
     let handler = tokio::spawn(async move { client.recv_json::<Request<Say>>().await });
     for (message, key) in cases {
         peer.say(&message).await;
-        let expected = json!({ "type": "error", "key": key, "error": "invalid message", "retry": false });
+        let expected = error(key, "invalid message", "invalid", "refused", false);
         assert_eq!(peer.event().await, expected);
     }
     peer.say(r#"{"type":"send","room":"r","key":null,"data":{"text":"hi"},"later":1}"#).await;

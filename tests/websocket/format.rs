@@ -36,8 +36,8 @@ async fn a_reply_confirms_or_says_whether_to_retry() {
     client.reply("2", Err(ClientError::Broadcast(BroadcastError::Busy).into())).await;
     let expected = [
         json!({ "type": "ok", "key": "1" }),
-        json!({ "type": "error", "key": null, "error": "internal error", "retry": false }),
-        json!({ "type": "error", "key": "2", "error": "internal error", "retry": true }),
+        error(None, "internal error", "internal", "unknown", false),
+        error(Some("2"), "internal error", "unavailable", "refused", true),
     ];
     assert_eq!(peer.events().await, expected);
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use muster_router::transport::memory::Network;
 use muster_router::websocket::{HandlerError, Refusal, SocketOptions};
 use parking_lot::Mutex;
-use serde_json::json;
 use tokio::time::sleep;
 
 use crate::peer::*;
@@ -39,7 +38,7 @@ async fn a_refusal_carries_its_words_in_a_reply_and_in_a_close() {
         client.reply("2", Err(Refusal::new("é".repeat(1000)).into())).await;
         Err(Refusal::new("log in again").into())
     });
-    assert_eq!(peer.event().await, json!({ "type": "error", "key": "1", "error": "banned", "retry": false }));
+    assert_eq!(peer.event().await, error(Some("1"), "banned", "refused", "refused", false));
     assert_eq!(peer.event().await["error"], "é".repeat(150));
     assert_eq!(peer.frame().await, Some((CLOSE, [&1011u16.to_be_bytes()[..], b"log in again"].concat())));
 }

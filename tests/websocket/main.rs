@@ -16,6 +16,7 @@ mod missed_removals;
 mod peer;
 mod presence;
 mod removals;
+mod replies;
 mod simulation;
 mod slow_clients;
 mod streams;

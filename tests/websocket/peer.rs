@@ -5,7 +5,7 @@ use std::time::Duration;
 use muster_router::Muster;
 use muster_router::transport::memory::Network;
 use muster_router::websocket::{Client, HandlerError, SocketOptions, Sockets};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::timeout;
 
@@ -171,6 +171,11 @@ impl Peer {
         }
         events
     }
+}
+
+/// Returns the event `error`.
+pub(crate) fn error(key: Option<&str>, text: &str, code: &str, outcome: &str, retry: bool) -> Value {
+    json!({ "type": "error", "key": key, "error": text, "code": code, "outcome": outcome, "retry": retry })
 }
 
 /// Returns the `text` of an event.
