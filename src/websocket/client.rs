@@ -10,10 +10,10 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::connection::Connection;
-use super::entering::Entering;
+use super::entering::{Entering, Greeting};
 use super::failure::{Failure, INVALID};
-use super::state::{Account, Close, Encoding, Mode, prefix};
-use super::{ClientError, Event, Frame, HandlerError, Incoming, Reply, ReplyTo, request};
+use super::state::{Account, Close, Encoding, prefix};
+use super::{ClientError, Entrance, Event, Frame, HandlerError, Incoming, Reply, ReplyTo, Room, request};
 #[cfg(feature = "history")]
 use crate::history::{History, HistoryError, Start};
 use crate::muster::{BroadcastOptions, Receipt};
@@ -96,6 +96,49 @@ impl Client {
 
 /// # What the client receives
 impl ClientHandle {
+    /// Prepares everything that the client gets in `rooms`, as one step that either succeeds or changes nothing.
+    ///
+    /// The client first becomes a member of the groups, and receives nothing. Then `authorize` runs, so a ban is either
+    /// seen by it, or its [removal](crate::Muster::remove_members) finds the client. Convert the result to the
+    /// [`Reply`] of the request. The client enters when that is sent, and gets it ahead of the rooms' frames. A removal
+    /// before then turns it into an error.
+    ///
+    /// Read the data for the reply, such as the room's topic, after this call. If a broadcast to a joined room arrives
+    /// before that reply is sent, a gap follows it.
+    ///
+    /// # Errors
+    /// That of `authorize`, and those of the calls that the [`Room`]s name.
+    ///
+    /// # Examples
+    /// ```
+    /// use muster_router::websocket::{Client, HandlerError, Refusal, Reply, Request, Room};
+    /// # async fn is_banned(_: &str) -> bool { false }
+    ///
+    /// async fn join(client: &Client, request: &Request<String>) -> Result<Reply, HandlerError> {
+    ///     let authorize = async {
+    ///         if is_banned(&request.room).await {
+    ///             return Err(Refusal::new("you are banned").with_code("banned").into());
+    ///         }
+    ///         Ok(())
+    ///     };
+    ///     let entrance = client.enter([Room::new(&request.room).join()], authorize).await?;
+    ///     Ok(Reply::from(entrance).with_data(serde_json::json!({ "topic": "Rust" })))
+    /// }
+    /// ```
+    pub async fn enter(
+        &self,
+        rooms: impl IntoIterator<Item = Room>,
+        authorize: impl Future<Output = Result<(), HandlerError>>,
+    ) -> Result<Entrance, HandlerError> {
+        let rooms = Vec::from_iter(rooms);
+        Box::pin(Entrance::prepare(&self.0, rooms, authorize)).await
+    }
+
+    async fn enter_now(&self, room: Room) -> Result<(), ClientError> {
+        // Boxed, so that a handler does not keep the memory of this future for as long as its client is connected.
+        Box::pin(Entering::run(&self.0, room)).await
+    }
+
     /// Sends the broadcasts of `group` to the client. Once this returns, it receives each of them or a gap.
     ///
     /// # Errors
@@ -106,7 +149,7 @@ impl ClientHandle {
     /// * [`ClientError::Removed`] if the client was removed from the group, and neither `recv` nor an earlier error has
     ///   told the handler. A handler that knows of a removal can let the client in again.
     pub async fn join(&self, group: impl Into<Group>) -> Result<(), ClientError> {
-        self.join_in_mode(group.into(), Mode::All).await
+        self.enter_now(Room::new(group).join()).await
     }
 
     /// Joins all `groups`, and sends `greeting` ahead of their broadcasts. A client that has received the greeting
@@ -116,33 +159,15 @@ impl ClientHandle {
     /// could overtake the confirmation.
     ///
     /// # Errors
-    /// The same as [`ClientHandle::join`]. The greeting is then not sent. After [`ClientError::Removed`], the client may
-    /// still be a member of the other groups, without receiving them.
+    /// The same as [`ClientHandle::join`]. The client then joins none of the groups, and gets no greeting.
     pub async fn join_and_greet(
         &self,
         groups: impl IntoIterator<Item = impl Into<Group>>,
         greeting: impl Into<Frame>,
     ) -> Result<(), ClientError> {
-        let layer = &self.0.layer;
-        let groups: Vec<Group> = groups.into_iter().map(Into::into).collect();
-        let greeting = layer.encoder.frame(&greeting.into());
-        self.0.until_space(Account::Sends).await?;
-        let mut entries = Vec::new();
-        for group in &groups {
-            entries.push(Entering::begin(&self.0, group).await?);
-        }
-        for entering in entries {
-            entering.commit(|_| {}, |_| {})?;
-        }
-        let now = layer.now();
-        // Under one lock, so that no broadcast comes before the greeting, and none is skipped after it.
-        self.0.update(|state, _| {
-            state.send(&greeting);
-            for group in &groups {
-                state.set_mode(group, Mode::All, now, &layer.options);
-            }
-        });
-        Ok(())
+        let rooms = Vec::from_iter(groups.into_iter().map(|group| Room::new(group).join()));
+        let entrance = Entrance::prepare::<ClientError>(&self.0, rooms, async { Ok(()) });
+        Box::pin(entrance).await?.greet(greeting).await
     }
 
     /// Joins `group` for the latest value of each key, such as prices or cursors.
@@ -161,14 +186,7 @@ impl ClientHandle {
         group: impl Into<Group>,
         key_header: Option<&str>,
     ) -> Result<(), ClientError> {
-        self.join_in_mode(group.into(), Mode::Latest(key_header.map(Arc::from))).await
-    }
-
-    async fn join_in_mode(&self, group: Group, mode: Mode) -> Result<(), ClientError> {
-        let layer = &self.0.layer;
-        let entering = Entering::begin(&self.0, &group).await?;
-        let now = layer.now();
-        entering.commit(|_| {}, |state| state.set_mode(&group, mode, now, &layer.options))
+        self.enter_now(Room::new(group).join_latest(key_header)).await
     }
 
     /// Sends the messages of `group` in `history` to the client, in order and with their positions, from `start` on.
@@ -188,7 +206,7 @@ impl ClientHandle {
         group: impl Into<Group>,
         start: Start,
     ) -> Result<(), ClientError> {
-        Box::pin(super::history::follow(&self.0, history, group.into(), start)).await
+        self.enter_now(Room::new(group).follow(history, start)).await
     }
 
     /// Lists the client in the presence of `group` under `key`, such as its user's id, until it leaves or is gone.
@@ -205,7 +223,7 @@ impl ClientHandle {
         key: impl AsRef<str>,
         meta: impl AsRef<[u8]>,
     ) -> Result<(), ClientError> {
-        Box::pin(super::presence::track(&self.0, group.into(), key.as_ref(), meta.as_ref())).await
+        self.enter_now(Room::new(group).track(key, meta)).await
     }
 
     /// Sends the presence of `group` to the client: all entries, and then their changes up to four times a second.
@@ -218,7 +236,7 @@ impl ClientHandle {
     /// [`Presence::watch`](crate::presence::Presence::watch).
     #[cfg(feature = "presence")]
     pub async fn watch(&self, group: impl Into<Group>) -> Result<(), ClientError> {
-        Box::pin(super::presence::watch(&self.0, group.into(), super::presence::Detail::List)).await
+        self.enter_now(Room::new(group).watch()).await
     }
 
     /// Watches like [`ClientHandle::watch`], but sends only the count. Each of the two calls replaces the other.
@@ -227,7 +245,27 @@ impl ClientHandle {
     /// The same as [`ClientHandle::watch`].
     #[cfg(feature = "presence")]
     pub async fn watch_count(&self, group: impl Into<Group>) -> Result<(), ClientError> {
-        Box::pin(super::presence::watch(&self.0, group.into(), super::presence::Detail::Count)).await
+        self.enter_now(Room::new(group).watch_count()).await
+    }
+
+    /// Takes the client off the presence list of `group`, without the leave delay. It stays in the group, and keeps
+    /// everything else there. Returns `false` if it was not listed.
+    #[cfg(feature = "presence")]
+    pub fn untrack(&self, group: impl AsRef<[u8]>) -> bool {
+        let group = group.as_ref();
+        let Some(entry) = self.0.update(|state, _| state.guards_mut(group)?.tracked.take()) else {
+            return false;
+        };
+        entry.leave_now();
+        true
+    }
+
+    /// Stops sending the presence of `group`, or its count, after the frames that are queued. The client stays in the
+    /// group, and keeps everything else there. Returns `false` if it was not watching.
+    #[cfg(feature = "presence")]
+    pub fn unwatch(&self, group: impl AsRef<[u8]>) -> bool {
+        let group = group.as_ref();
+        self.0.update(|state, _| state.guards_mut(group)?.watching.take()).is_some()
     }
 
     /// Ends everything that the client has in `group` at once, and discards the group's queued frames. Returns `false`
@@ -396,14 +434,29 @@ impl ClientHandle {
 
     pub(super) async fn answer(&self, key: &str, is_idempotent: bool, result: Result<Reply, HandlerError>) {
         let key = Some(key).filter(|key| !key.is_empty());
-        let encoding = match (result, key) {
-            (Ok(_), None) => return,
-            (Ok(reply), Some(key)) => {
-                self.0.layer.encoder.event(Event::Confirmation { key, data: reply.data.as_ref() })
-            }
-            (Err(error), key) => self.encode_error(key, is_idempotent, &error),
+        let error = match result {
+            Ok(reply) => match self.confirm(key, reply).await {
+                Ok(()) | Err(ClientError::Closed) => return,
+                Err(error) => error.into(),
+            },
+            Err(error) => error,
         };
-        let _closed = self.send_encoded(&encoding).await;
+        let _closed = self.send_encoded(&self.encode_error(key, is_idempotent, &error)).await;
+    }
+
+    async fn confirm(&self, key: Option<&str>, reply: Reply) -> Result<(), ClientError> {
+        let Reply { data, entrance } = reply;
+        let has_state = data.is_some() && key.is_some();
+        let encoding = key.map_or(Encoding::Nothing, |key| {
+            self.0.layer.encoder.event(Event::Confirmation { key, data: data.as_ref() })
+        });
+        // It can be many times as large as its frame, and the client may be slow.
+        drop(data);
+        match entrance {
+            Some(entrance) => Box::pin(entrance.complete(Greeting { encoding: &encoding, has_state })).await,
+            None if key.is_some() => self.send_encoded(&encoding).await,
+            None => Ok(()),
+        }
     }
 
     fn encode_error(&self, key: Option<&str>, is_idempotent: bool, error: &HandlerError) -> Encoding {

@@ -249,7 +249,7 @@ impl SocketMember for Connection {
     }
 
     fn is_muted(&self, group: &Group) -> bool {
-        self.locked.lock().state.is_muted(group)
+        self.locked.lock().state.skip_if_muted(group)
     }
 
     fn close(&self) {

@@ -1,68 +1,200 @@
-//! A call that enters a room: a join, or a call that follows, tracks or watches its group.
+//! A call that enters a room: `enter`, or a single call that joins, follows, tracks or watches its group.
 //!
-//! Every such call makes the client a member of the group first, so that a removal finds it. The call does its own work
-//! next, and then stores the resulting guard if the room still exists.
+//! 1. *Begin* makes the client a muted member of the group, so that a removal finds it.
+//! 2. *Prepare* does all work that can wait or fail. The client receives nothing yet.
+//! 3. *Commit* swaps the new guards with the room's, under the client's lock, if the room still exists.
+//! 4. *Finish* does the rest outside that lock, and drops the guards that were replaced.
 
 use std::sync::Arc;
 
-use super::ClientError;
 use super::connection::{Connection, State};
-use super::guards::{Guards, Joined};
+use super::guards::Joined;
+#[cfg(feature = "history")]
+use super::history::{self, NewFollower};
+#[cfg(feature = "presence")]
+use super::presence::{NewEntry, NewViewer};
 use super::room_budget::Charge;
-use super::state::RoomId;
+use super::state::{Encoding, Mode, RoomId};
+use super::{ClientError, Room};
 use crate::driver::member::Target;
 use crate::error::JoinError;
+#[cfg(feature = "history")]
+use crate::history::Position;
 use crate::muster::join;
+use crate::node::Time;
 use crate::types::Group;
 
 /// The memory of a room with its membership, apart from the group's name.
 const MEMBERSHIP_BYTES: usize = 640;
 
-/// Dropping it before [`Entering::commit`] undoes the call.
-pub(super) struct Entering<'a> {
-    connection: &'a Arc<Connection>,
-    group: &'a Group,
+/// The frame that precedes those of the rooms.
+#[derive(Clone, Copy)]
+pub(super) struct Greeting<'a> {
+    pub(super) encoding: &'a Encoding,
+    /// True if it has data, which a broadcast since the beginning of the call may have outdated.
+    pub(super) has_state: bool,
+}
+
+/// Dropping it before the commit undoes the call.
+pub(super) struct Entering {
+    connection: Arc<Connection>,
+    group: Group,
     room: RoomId,
+    /// The room's count of skipped broadcasts when the call began.
+    skipped_before: u32,
+    mode: Option<Mode>,
+    #[cfg(feature = "history")]
+    follower: Option<NewFollower>,
+    #[cfg(feature = "presence")]
+    entry: Option<NewEntry>,
+    #[cfg(feature = "presence")]
+    viewer: Option<NewViewer>,
     membership: Option<Joined>,
 }
 
-impl<'a> Entering<'a> {
-    pub(super) async fn begin(
-        connection: &'a Arc<Connection>,
-        group: &'a Group,
-    ) -> Result<Self, ClientError> {
+impl Entering {
+    /// Takes all steps for one room, without a greeting.
+    pub(super) async fn run(connection: &Arc<Connection>, room: Room) -> Result<(), ClientError> {
+        let mut entering = Self::begin(connection, &room).await?;
+        entering.prepare(&room).await?;
+        let now = connection.layer.now();
+        connection
+            .update(|state, _| Self::commit_all(std::slice::from_mut(&mut entering), None, state, now))?;
+        entering.finish()
+    }
+
+    pub(super) async fn begin(connection: &Arc<Connection>, room: &Room) -> Result<Self, ClientError> {
+        #[cfg(feature = "history")]
+        if let Some((history, _)) = &room.follow {
+            return Box::pin(history::unless_refused(connection, history, Self::join(connection, room)))
+                .await;
+        }
+        Self::join(connection, room).await
+    }
+
+    async fn join(connection: &Arc<Connection>, room: &Room) -> Result<Self, ClientError> {
         let driver = connection.layer.muster.driver();
+        let group = &room.group;
         group.check(driver.config.max_group_len).map_err(JoinError::from)?;
-        let room = connection.update(|state, limits| state.begin_entry(group, limits.options))?;
-        let mut entering = Self { connection, group, room, membership: None };
+        let (id, skipped_before) = connection.update(|state, limits| {
+            state.begin_entry(group, limits.options).map(|id| (id, state.skipped_in(group)))
+        })?;
+        let mut entering = Self {
+            connection: connection.clone(),
+            group: group.clone(),
+            room: id,
+            skipped_before,
+            mode: room.mode.clone(),
+            #[cfg(feature = "history")]
+            follower: None,
+            #[cfg(feature = "presence")]
+            entry: None,
+            #[cfg(feature = "presence")]
+            viewer: None,
+            membership: None,
+        };
         let _charge = Charge::for_call(connection, MEMBERSHIP_BYTES + group.as_bytes().len())?;
         let target = Target::Socket(connection.clone());
-        // Boxed, so that a handler does not keep the memory of this future for as long as its client is connected.
-        let joined = Box::pin(join(driver, group.clone(), Some(connection.id.number), target));
+        let joined = join(driver, group.clone(), Some(connection.id.number), target);
         entering.membership = Some(Joined { _membership: joined.await?, _charge });
         Ok(entering)
     }
 
-    /// Completes the call. `store` swaps its guard with the room's, and `then` runs under the same lock. Neither runs if
-    /// the handler has left the group meanwhile.
-    pub(super) fn commit(
-        mut self,
-        store: impl FnOnce(&mut Guards),
-        then: impl FnOnce(&mut State),
+    #[cfg_attr(
+        not(any(feature = "history", feature = "presence")),
+        allow(unused_variables, reason = "a join needs no preparation")
+    )]
+    pub(super) async fn prepare(&mut self, room: &Room) -> Result<(), ClientError> {
+        #[cfg(feature = "history")]
+        if let Some((history, start)) = &room.follow {
+            let follower = NewFollower::prepare(&self.connection, history, &self.group, *start);
+            self.follower =
+                Some(Box::pin(history::unless_refused(&self.connection, history, follower)).await?);
+        }
+        // After the history, which fails more often, because other clients can see the entry.
+        #[cfg(feature = "presence")]
+        if let Some((key, meta)) = &room.track {
+            self.entry = Some(Box::pin(NewEntry::prepare(&self.connection, &self.group, key, meta)).await?);
+        }
+        // After the entry, so that the client is in its own first list.
+        #[cfg(feature = "presence")]
+        if let Some(detail) = room.watch {
+            self.viewer = Some(Box::pin(NewViewer::prepare(&self.connection, &self.group, detail)).await?);
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "history")]
+    pub(super) fn position_in(&self, group: &[u8]) -> Option<Position> {
+        self.follower.as_ref().filter(|_| self.group.as_bytes() == group).map(NewFollower::position)
+    }
+
+    /// Commits all of `rooms` or none. No frame of theirs comes before the greeting, and none is skipped after it.
+    pub(super) fn commit_all(
+        rooms: &mut [Self],
+        greeting: Option<Greeting<'_>>,
+        state: &mut State,
+        now: Time,
     ) -> Result<(), ClientError> {
-        self.connection.update(|state, _| {
-            if let Some(guards) = state.commit_entry(self.group, self.room)? {
-                std::mem::swap(&mut guards.membership, &mut self.membership);
-                store(guards);
-                then(state);
+        // Each room is checked, so that one error tells the handler of all their removals.
+        let mut checked = Ok(());
+        for room in rooms.iter() {
+            checked = checked.and(state.check_entry(&room.group, room.room));
+        }
+        checked?;
+        if let Some(greeting) = greeting {
+            state.send(greeting.encoding);
+        }
+        for room in rooms {
+            room.commit(state, greeting.is_some_and(|greeting| greeting.has_state), now);
+        }
+        Ok(())
+    }
+
+    /// Does nothing if the handler has left the group meanwhile.
+    fn commit(&mut self, state: &mut State, has_sent_state: bool, now: Time) {
+        let Some(guards) = state.commit_entry(&self.group, self.room) else { return };
+        std::mem::swap(&mut guards.membership, &mut self.membership);
+        #[cfg(feature = "presence")]
+        if let Some(entry) = &mut self.entry {
+            entry.commit(guards);
+        }
+        #[cfg(feature = "presence")]
+        if let Some(viewer) = &mut self.viewer {
+            viewer.commit(guards, &self.connection);
+        }
+        #[cfg(feature = "history")]
+        if let Some(follower) = &mut self.follower {
+            let first = follower.commit(guards);
+            state.begin_history(&self.group, first);
+        }
+        if let Some(mode) = self.mode.take() {
+            state.set_mode(&self.group, mode, now, &self.connection.layer.options);
+            if has_sent_state {
+                state.report_skipped(&self.group, self.skipped_before);
             }
-            Ok(())
-        })
+        }
+    }
+
+    #[cfg_attr(
+        not(any(feature = "history", feature = "presence")),
+        allow(unused_mut, reason = "a join is complete at its commit")
+    )]
+    pub(super) fn finish(mut self) -> Result<(), ClientError> {
+        #[cfg(feature = "history")]
+        if let Some(follower) = self.follower.take() {
+            follower.finish(&self.connection)?;
+        }
+        #[cfg(feature = "presence")]
+        if let Some(entry) = self.entry.take() {
+            entry.finish()?;
+        }
+        Ok(())
     }
 }
 
-impl Drop for Entering<'_> {
+impl Drop for Entering {
     fn drop(&mut self) {
-        self.connection.update(|state, _| state.end_entry(self.group, self.room));
+        self.connection.update(|state, _| state.end_entry(&self.group, self.room));
     }
 }

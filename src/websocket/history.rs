@@ -25,7 +25,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
 use super::connection::{Connection, State};
-use super::entering::Entering;
+use super::guards::Guards;
 use super::hubs::{Hub, Hubs};
 use super::layer::Layer;
 use super::room_budget::Charge;
@@ -77,66 +77,90 @@ pub(super) struct Following {
     _charge: Option<Charge>,
 }
 
-/// Makes the client a follower, or closes it if this node has refused the history's calls for too long.
-pub(super) async fn follow(
-    connection: &Arc<Connection>,
+/// Runs a step towards following, or closes the client if this node has refused the history's calls for too long.
+pub(super) async fn unless_refused<T>(
+    connection: &Connection,
     history: &History,
-    group: Group,
-    start: Start,
-) -> Result<(), ClientError> {
-    let refusals = &connection.layer.refusals;
-    let name = &history.config().name;
+    step: impl Future<Output = Result<T, ClientError>>,
+) -> Result<T, ClientError> {
     tokio::select! {
         biased;
-        () = refusals.until_overdue(name) => {}
-        result = begin_following(connection, history, group, start) => {
-            // Another thread may have closed the followers just before this client became one.
-            if !refusals.is_overdue(name) {
-                return result;
-            }
-        }
+        () = connection.layer.refusals.until_overdue(&history.config().name) => Err(close_refused(connection)),
+        result = step => check_refusals(connection, history).and(result),
     }
-    connection.update(|state, _| state.close(Close::no_majority()));
-    Err(ClientError::Closed)
 }
 
-async fn begin_following(
-    connection: &Arc<Connection>,
-    history: &History,
-    group: Group,
-    start: Start,
-) -> Result<(), ClientError> {
-    static NUMBERS: AtomicU64 = AtomicU64::new(0);
-    let layer = &connection.layer;
-    let entering = Entering::begin(connection, &group).await?;
-    let charge = Charge::for_call(connection, FOLLOWER_BYTES)?;
-    let subscription = history.subscribe(group.clone(), start).await?;
-    let first = layer.encoder.event(Event::Following { group: &group, position: subscription.position() });
-    let dispatcher =
-        layer.dispatchers.get_or_start((history.config().name.clone(), group.clone()), |dispatcher| {
-            layer.spawn(run_dispatcher(dispatcher, layer.clone(), history.clone(), group.clone()))
-        });
-    if charge.is_some() {
-        dispatcher.charge_once(&layer.room_budget, DISPATCHER_BYTES)?;
+fn check_refusals(connection: &Connection, history: &History) -> Result<(), ClientError> {
+    if connection.layer.refusals.is_overdue(&history.config().name) {
+        return Err(close_refused(connection));
     }
-    let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
-    let task = FollowTask {
-        connection: connection.clone(),
-        history: history.clone(),
-        group: group.clone(),
-        dispatcher,
-        number,
-    };
-    // The task must not queue a message before the first event, and the room needs the task's guard for that.
-    let (begin, begun) = oneshot::channel();
-    let task = layer.spawn(task.run(begun));
-    let mut following = Some(Following { number, history: history.clone(), _task: task, _charge: charge });
-    entering.commit(
-        |guards| std::mem::swap(&mut guards.following, &mut following),
-        |state| state.begin_history(&group, &first),
-    )?;
-    drop(begin.send(Box::new(subscription)));
     Ok(())
+}
+
+fn close_refused(connection: &Connection) -> ClientError {
+    connection.update(|state, _| state.close(Close::no_majority()));
+    ClientError::Closed
+}
+
+/// A follower that has subscribed, and sends nothing until it is committed and finished.
+pub(super) struct NewFollower {
+    /// After the commit, the guard that it has replaced.
+    guard: Option<Following>,
+    history: History,
+    first: Encoding,
+    subscription: Box<HistorySubscription>,
+    /// The task must not queue a message before the first event, and the room needs the task's guard for that.
+    begin: oneshot::Sender<Box<HistorySubscription>>,
+}
+
+impl NewFollower {
+    pub(super) async fn prepare(
+        connection: &Arc<Connection>,
+        history: &History,
+        group: &Group,
+        start: Start,
+    ) -> Result<Self, ClientError> {
+        static NUMBERS: AtomicU64 = AtomicU64::new(0);
+        let layer = &connection.layer;
+        let charge = Charge::for_call(connection, FOLLOWER_BYTES)?;
+        let subscription = Box::new(history.subscribe(group.clone(), start).await?);
+        let first = layer.encoder.event(Event::Following { group, position: subscription.position() });
+        let dispatcher =
+            layer.dispatchers.get_or_start((history.config().name.clone(), group.clone()), |dispatcher| {
+                layer.spawn(run_dispatcher(dispatcher, layer.clone(), history.clone(), group.clone()))
+            });
+        if charge.is_some() {
+            dispatcher.charge_once(&layer.room_budget, DISPATCHER_BYTES)?;
+        }
+        let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
+        let task = FollowTask {
+            connection: connection.clone(),
+            history: history.clone(),
+            group: group.clone(),
+            dispatcher,
+            number,
+        };
+        let (begin, begun) = oneshot::channel();
+        let task = layer.spawn(task.run(begun));
+        let guard = Some(Following { number, history: history.clone(), _task: task, _charge: charge });
+        Ok(Self { guard, history: history.clone(), first, subscription, begin })
+    }
+
+    pub(super) fn position(&self) -> Position {
+        self.subscription.position()
+    }
+
+    /// Returns the follower's first event.
+    pub(super) fn commit(&mut self, guards: &mut Guards) -> &Encoding {
+        std::mem::swap(&mut guards.following, &mut self.guard);
+        &self.first
+    }
+
+    pub(super) fn finish(self, connection: &Connection) -> Result<(), ClientError> {
+        drop(self.begin.send(self.subscription));
+        // Another thread may have closed the followers just before this client became one.
+        check_refusals(connection, &self.history)
+    }
 }
 
 fn is_following(state: &State, group: &Group, number: u64) -> bool {

@@ -2,9 +2,10 @@
 
 use serde_json::Value;
 
-use super::Request;
+use super::{Entrance, Request};
 
-/// The answer to a [`Request`] that has succeeded. The default has no data, and any JSON value converts to one.
+/// The answer to a [`Request`] that has succeeded. The default has no data, and any JSON value converts to one. So does
+/// an [`Entrance`], whose rooms the client then enters with this answer.
 ///
 /// # Examples
 /// ```
@@ -19,6 +20,20 @@ use super::Request;
 #[must_use]
 pub struct Reply {
     pub(super) data: Option<Value>,
+    pub(super) entrance: Option<Entrance>,
+}
+
+impl Reply {
+    /// Sets the data.
+    pub fn with_data(self, data: Value) -> Self {
+        Self { data: Some(data), ..self }
+    }
+}
+
+impl From<Entrance> for Reply {
+    fn from(entrance: Entrance) -> Self {
+        Self { data: None, entrance: Some(entrance) }
+    }
 }
 
 impl From<()> for Reply {
@@ -29,7 +44,7 @@ impl From<()> for Reply {
 
 impl From<Value> for Reply {
     fn from(data: Value) -> Self {
-        Self { data: Some(data) }
+        Self::default().with_data(data)
     }
 }
 

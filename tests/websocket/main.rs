@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod budgets;
+mod enter;
 mod failures;
 mod format;
 mod handshake;

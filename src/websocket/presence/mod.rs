@@ -16,7 +16,7 @@ use self::audience::Audience;
 use self::roster::Roster;
 use super::ClientError;
 use super::connection::{Connection, State};
-use super::entering::Entering;
+use super::guards::Guards;
 use super::hubs::{Hub, Hubs};
 use super::layer::Layer;
 use super::room_budget::Charge;
@@ -37,7 +37,7 @@ const ROSTER_BYTES: usize = 3 << 10;
 pub(super) type Rosters = Hubs<Group, Requests>;
 
 /// The part of a room's presence that a client gets.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Detail {
     List,
     Count,
@@ -75,34 +75,61 @@ impl Drop for Watching {
     }
 }
 
-pub(super) async fn track(
-    connection: &Arc<Connection>,
-    group: Group,
-    key: &str,
-    meta: &[u8],
-) -> Result<(), ClientError> {
-    let entering = Entering::begin(connection, &group).await?;
-    let existing = connection.update(|state, _| state.guards(&group)?.tracked.clone());
-    // Longer ones are refused below, for their length.
-    let bytes =
-        ENTRY_BYTES + group.as_bytes().len() + 2 * key.len().min(MAX_KEY_LEN) + meta.len().min(MAX_META_LEN);
-    if let Some(existing) = existing.filter(|existing| existing.key == key) {
-        if let Some(charge) = &mut *existing.charge.lock() {
-            charge.grow_to(bytes)?;
+/// A change to a client's presence entry.
+pub(super) struct NewEntry(EntryChange);
+
+enum EntryChange {
+    /// An entry that is listed already. After the commit, the one that it has replaced.
+    Replace(Option<Arc<OwnEntry>>),
+    /// Metadata for the room's entry. It waits for the commit, because an update cannot be undone.
+    Update(Arc<OwnEntry>, Vec<u8>),
+}
+
+impl NewEntry {
+    pub(super) async fn prepare(
+        connection: &Connection,
+        group: &Group,
+        key: &str,
+        meta: &[u8],
+    ) -> Result<Self, ClientError> {
+        let existing = connection.update(|state, _| state.guards(group)?.tracked.clone());
+        // `track` refuses longer ones, for their length.
+        let bytes = ENTRY_BYTES
+            + group.as_bytes().len()
+            + 2 * key.len().min(MAX_KEY_LEN)
+            + meta.len().min(MAX_META_LEN);
+        if let Some(existing) = existing.filter(|existing| existing.key == key && meta.len() <= MAX_META_LEN)
+        {
+            if let Some(charge) = &mut *existing.charge.lock() {
+                charge.grow_to(bytes)?;
+            }
+            return Ok(Self(EntryChange::Update(existing, meta.to_owned())));
         }
-        existing.update(meta)?;
-        return entering.commit(|_| {}, |_| {});
+        let charge = Mutex::new(Charge::for_call(connection, bytes)?);
+        let tracked = Mutex::new(Some(connection.layer.muster.track(group.clone(), key, meta).await?));
+        Ok(Self(EntryChange::Replace(Some(Arc::new(OwnEntry { key: key.to_owned(), tracked, charge })))))
     }
-    let charge = Mutex::new(Charge::for_call(connection, bytes)?);
-    let tracked = connection.layer.muster.track(group.clone(), key, meta).await?;
-    let mut entry =
-        Some(Arc::new(OwnEntry { key: key.to_owned(), tracked: Mutex::new(Some(tracked)), charge }));
-    let result = entering.commit(|guards| std::mem::swap(&mut guards.tracked, &mut entry), |_| {});
-    // It is the entry that was replaced, or the new one if the room has ended.
-    if let Some(unused) = entry {
-        unused.leave_now();
+
+    pub(super) fn commit(&mut self, guards: &mut Guards) {
+        if let EntryChange::Replace(entry) = &mut self.0 {
+            std::mem::swap(&mut guards.tracked, entry);
+        }
     }
-    result
+
+    pub(super) fn finish(self) -> Result<(), PresenceError> {
+        match &self.0 {
+            EntryChange::Replace(_) => Ok(()),
+            EntryChange::Update(entry, meta) => entry.update(meta),
+        }
+    }
+}
+
+impl Drop for NewEntry {
+    fn drop(&mut self) {
+        if let EntryChange::Replace(Some(unused)) = &self.0 {
+            unused.leave_now();
+        }
+    }
 }
 
 /// A client's presence entry. It is shared, so that it can be updated outside the client's lock.
@@ -127,31 +154,42 @@ impl OwnEntry {
     }
 }
 
-pub(super) async fn watch(
-    connection: &Arc<Connection>,
-    group: Group,
+/// A viewer whose room has its task, and that joins the audience when it is committed.
+pub(super) struct NewViewer {
+    /// After the commit, the guard that it has replaced.
+    guard: Option<Watching>,
     detail: Detail,
-) -> Result<(), ClientError> {
-    static NUMBERS: AtomicU64 = AtomicU64::new(0);
-    let layer = &connection.layer;
-    let entering = Entering::begin(connection, &group).await?;
-    let charge = Charge::for_call(connection, VIEWER_BYTES)?;
-    // Starting a watcher also brings the room's earlier one up to date. This one is dropped if there is one.
-    let options = WatchOptions::default().leave_delay(layer.options.leave_delay);
-    let watcher = layer.muster.presence(group.clone()).watch_with(options).await?;
-    let hub = layer
-        .rosters
-        .get_or_start(group.clone(), |requests| layer.spawn(run(requests, layer.clone(), watcher)));
-    if charge.is_some() {
-        hub.charge_once(&layer.room_budget, ROSTER_BYTES)?;
+}
+
+impl NewViewer {
+    pub(super) async fn prepare(
+        connection: &Connection,
+        group: &Group,
+        detail: Detail,
+    ) -> Result<Self, ClientError> {
+        static NUMBERS: AtomicU64 = AtomicU64::new(0);
+        let layer = &connection.layer;
+        let charge = Charge::for_call(connection, VIEWER_BYTES)?;
+        // Starting a watcher also brings the room's earlier one up to date. This one is dropped if there is one.
+        let options = WatchOptions::default().leave_delay(layer.options.leave_delay);
+        let watcher = layer.muster.presence(group.clone()).watch_with(options).await?;
+        let hub = layer
+            .rosters
+            .get_or_start(group.clone(), |requests| layer.spawn(run(requests, layer.clone(), watcher)));
+        if charge.is_some() {
+            hub.charge_once(&layer.room_budget, ROSTER_BYTES)?;
+        }
+        let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
+        Ok(Self { guard: Some(Watching { number, hub, _charge: charge }), detail })
     }
-    let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
-    let mut watching = Some(Watching { number, hub: hub.clone(), _charge: charge });
-    entering.commit(
-        |guards| std::mem::swap(&mut guards.watching, &mut watching),
-        // Under the client's lock, so that the guard's drop cannot come first.
-        |_| hub.push(Change::Add(number, connection.clone(), detail)),
-    )
+
+    /// Runs under the client's lock, so that the guard's drop cannot come first.
+    pub(super) fn commit(&mut self, guards: &mut Guards, connection: &Arc<Connection>) {
+        if let Some(guard) = &self.guard {
+            guard.hub.push(Change::Add(guard.number, connection.clone(), self.detail));
+        }
+        std::mem::swap(&mut guards.watching, &mut self.guard);
+    }
 }
 
 fn is_watching(state: &State, group: &Group, number: u64) -> bool {

@@ -359,8 +359,12 @@ impl<G: Default> ClientState<G> {
 
 // The fan-outs: broadcasts, gaps, histories and presence.
 impl<G: Default> ClientState<G> {
-    pub(super) fn is_muted(&self, group: &Group) -> bool {
-        self.rooms.get(group.as_bytes()).is_none_or(|room| room.mode == Mode::Muted)
+    /// Returns `true` if the client skips a broadcast to `group`, and counts that.
+    pub(super) fn skip_if_muted(&mut self, group: &Group) -> bool {
+        let Some(room) = self.rooms.get_mut(group.as_bytes()) else { return true };
+        let is_muted = room.mode == Mode::Muted;
+        room.skipped = room.skipped.wrapping_add(is_muted.into());
+        is_muted
     }
 
     /// Queues a broadcast. Returns `false` if the client gets a gap in its place.
@@ -372,7 +376,7 @@ impl<G: Default> ClientState<G> {
     ) -> bool {
         let Some(room) = self.rooms.get(message.group().as_bytes()) else { return true };
         let (account, mut key) = match &room.mode {
-            Mode::Muted => return true,
+            Mode::Muted => return self.skip_if_muted(message.group()),
             Mode::All => (Account::Broadcasts, None),
             Mode::Latest(header) => (Account::Latest, self.key_of(message, header.as_deref())),
         };
@@ -435,7 +439,8 @@ impl<G: Default> ClientState<G> {
         let Some(room) = self.rooms.get_mut(group.as_bytes()) else { return };
         let id = room.id;
         match (room.mode == Mode::Muted, gap.is_known()) {
-            (true, is_known) => room.has_unreported_gap |= !is_known,
+            (true, true) => room.skipped = room.skipped.wrapping_add(1),
+            (true, false) => room.has_unreported_gap = true,
             (false, true) => self.push_gap(id, Some(group), gap.missed()),
             (false, false) => self.schedule_possible_gap(now, options),
         }
@@ -519,6 +524,11 @@ impl<G: Default> ClientState<G> {
         self.rooms.get(group.as_bytes()).map(|room| &room.guards)
     }
 
+    #[cfg(feature = "presence")]
+    pub(super) fn guards_mut(&mut self, group: &[u8]) -> Option<&mut G> {
+        self.rooms.get_mut(group).map(|room| &mut room.guards)
+    }
+
     pub(super) fn room_count(&self) -> usize {
         self.rooms.count()
     }
@@ -544,8 +554,8 @@ impl<G: Default> ClientState<G> {
         self.rooms.begin_call(group, max).ok_or(ClientError::TooManyGroups { max })
     }
 
-    /// Completes that call, and returns the room's guards. Returns `None` if the handler has left the group meanwhile.
-    pub(super) fn commit_entry(&mut self, group: &Group, id: RoomId) -> Result<Option<&mut G>, ClientError> {
+    /// Fails if that call must not be completed.
+    pub(super) fn check_entry(&mut self, group: &Group, id: RoomId) -> Result<(), ClientError> {
         if !self.accepts_frames() {
             return Err(ClientError::Closed);
         }
@@ -553,7 +563,24 @@ impl<G: Default> ClientState<G> {
             self.rooms.take_unknown_removal(group);
             self.check_sender(group)?;
         }
-        Ok(self.rooms.commit_call(group, id).map(|room| &mut room.guards))
+        Ok(())
+    }
+
+    /// Completes a checked call, and returns the room's guards. Returns `None` if the handler has left the group.
+    pub(super) fn commit_entry(&mut self, group: &Group, id: RoomId) -> Option<&mut G> {
+        self.rooms.commit_call(group, id).map(|room| &mut room.guards)
+    }
+
+    /// Returns a count that changes whenever the client skips broadcasts because `group` is muted.
+    pub(super) fn skipped_in(&self, group: &Group) -> u32 {
+        self.rooms.get(group.as_bytes()).map_or(0, |room| room.skipped)
+    }
+
+    /// Queues a gap if that count is no longer `before`.
+    pub(super) fn report_skipped(&mut self, group: &Group, before: u32) {
+        if let Some(room) = self.rooms.get(group.as_bytes()).filter(|room| room.skipped != before) {
+            self.push_gap(room.id, Some(group), 0);
+        }
     }
 
     pub(super) fn end_entry(&mut self, group: &Group, id: RoomId) {

@@ -35,6 +35,8 @@ pub(crate) struct Room<G> {
     pub(super) mode: Mode,
     /// True if a possible gap has arrived while the room was muted. Its cause may last, as on a node that is cut off.
     pub(super) has_unreported_gap: bool,
+    /// Counts the broadcasts and known gaps that have arrived while the room was muted. It wraps around.
+    pub(super) skipped: u32,
     /// True while the room's follower of a history is catching up.
     pub(super) is_behind: bool,
     /// The number of calls that are entering the room.
@@ -118,6 +120,7 @@ impl<G: Default> Rooms<G> {
                 id: RoomId(self.last_id),
                 mode: Mode::Muted,
                 has_unreported_gap: false,
+                skipped: 0,
                 is_behind: false,
                 calls: 0,
                 is_entered: false,

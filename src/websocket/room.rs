@@ -1,0 +1,83 @@
+//! [`Room`], the description of everything that a client gets in one group.
+
+use std::sync::Arc;
+
+#[cfg(feature = "presence")]
+use super::presence::Detail;
+use super::state::Mode;
+#[cfg(feature = "history")]
+use crate::history::{History, Start};
+use crate::types::Group;
+
+/// A group, and what a client gets there from [`enter`](super::ClientHandle::enter).
+///
+/// Each method adds the effect of the [`ClientHandle`](super::ClientHandle)'s method of the same name.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Room {
+    pub(super) group: Group,
+    pub(super) mode: Option<Mode>,
+    #[cfg(feature = "history")]
+    pub(super) follow: Option<(History, Start)>,
+    /// The key and the metadata.
+    #[cfg(feature = "presence")]
+    pub(super) track: Option<(String, Vec<u8>)>,
+    #[cfg(feature = "presence")]
+    pub(super) watch: Option<Detail>,
+}
+
+impl Room {
+    /// Describes a membership in `group` that receives nothing.
+    pub fn new(group: impl Into<Group>) -> Self {
+        Self {
+            group: group.into(),
+            mode: None,
+            #[cfg(feature = "history")]
+            follow: None,
+            #[cfg(feature = "presence")]
+            track: None,
+            #[cfg(feature = "presence")]
+            watch: None,
+        }
+    }
+
+    /// Adds the group's broadcasts.
+    pub fn join(mut self) -> Self {
+        self.mode = Some(Mode::All);
+        self
+    }
+
+    /// Adds the latest broadcast for each value of `key_header`, in place of [`Room::join`].
+    pub fn join_latest(mut self, key_header: Option<&str>) -> Self {
+        self.mode = Some(Mode::Latest(key_header.map(Arc::from)));
+        self
+    }
+
+    /// Adds the group's messages in `history`, from `start` on.
+    #[cfg(feature = "history")]
+    pub fn follow(mut self, history: &History, start: Start) -> Self {
+        self.follow = Some((history.clone(), start));
+        self
+    }
+
+    /// Lists the client in the group's presence under `key`.
+    #[cfg(feature = "presence")]
+    pub fn track(mut self, key: impl AsRef<str>, meta: impl AsRef<[u8]>) -> Self {
+        self.track = Some((key.as_ref().to_owned(), meta.as_ref().to_owned()));
+        self
+    }
+
+    /// Adds the group's presence list and its changes.
+    #[cfg(feature = "presence")]
+    pub fn watch(mut self) -> Self {
+        self.watch = Some(Detail::List);
+        self
+    }
+
+    /// Adds the size of that list, in place of [`Room::watch`].
+    #[cfg(feature = "presence")]
+    pub fn watch_count(mut self) -> Self {
+        self.watch = Some(Detail::Count);
+        self
+    }
+}
