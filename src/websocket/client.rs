@@ -12,8 +12,11 @@ use serde::de::DeserializeOwned;
 use super::connection::Connection;
 use super::entering::{Entering, Greeting};
 use super::failure::{Failure, INVALID};
-use super::state::{Account, Close, Encoding, prefix};
-use super::{ClientError, Entrance, Event, Frame, HandlerError, Incoming, Reply, ReplyTo, Room, request};
+use super::state::{Account, Close, Encoding, Taken, Taking, prefix};
+use super::{
+    ClientError, Entrance, Event, Frame, HandlerError, Incoming, Reply, ReplyTo, Request, Room, lanes,
+    request,
+};
 #[cfg(feature = "history")]
 use crate::history::{History, HistoryError, Start};
 use crate::muster::{BroadcastOptions, Receipt};
@@ -53,10 +56,21 @@ impl Client {
     /// # Cancel safety
     /// This method is cancel safe: if the future is dropped before it completes, no message is lost.
     pub async fn recv(&mut self) -> Option<Incoming> {
-        poll_fn(|context| coop::poll_next(context, |context| self.0.0.poll_incoming(context))).await
+        Some(match self.take().await? {
+            Taken::Message(frame, _) => Incoming::Message(frame),
+            Taken::Removal(group) => Incoming::Removed(group),
+        })
     }
 
-    /// Receives like [`Client::recv`], and decodes the message as JSON. [`Request`](super::Request) is the type of the
+    async fn take(&mut self) -> Option<Taken> {
+        let connection = &self.0.0;
+        poll_fn(|context| {
+            coop::poll_next(context, |context| connection.poll_incoming(context, Taking::InTurn))
+        })
+        .await
+    }
+
+    /// Receives like [`Client::recv`], and decodes the message as JSON. [`Request`] is the type of the
     /// default format.
     ///
     /// A message that cannot be decoded is skipped, and the client gets an [`Event::Error`] with the text
@@ -66,31 +80,81 @@ impl Client {
     /// This method is cancel safe.
     pub async fn recv_json<T: DeserializeOwned>(&mut self) -> Option<Incoming<T>> {
         loop {
-            let frame = match self.recv().await? {
-                Incoming::Message(frame) => frame,
-                Incoming::Removed(group) => return Some(Incoming::Removed(group)),
+            let incoming = match self.take().await? {
+                Taken::Message(frame, _) => self.0.decode(&frame),
+                Taken::Removal(group) => Some(Incoming::Removed(group)),
             };
-            match serde_json::from_slice(frame.as_bytes()) {
-                Ok(message) => return Some(Incoming::Message(message)),
-                Err(error) => {
-                    let key = request::key_of(frame.as_bytes());
-                    let layer = &self.0.0.layer;
-                    layer.errors.record_invalid_message(self.id(), &error, layer.now());
-                    self.0.0.notify(Event::Error {
-                        key: key.as_deref(),
-                        message: "invalid message",
-                        is_retryable: false,
-                        code: INVALID,
-                        is_outcome_unknown: false,
-                    });
-                }
+            if incoming.is_some() {
+                return incoming;
             }
         }
+    }
+
+    /// Passes each item of [`Client::recv_json`] to `handler`, and [replies](ClientHandle::reply) with its result.
+    /// Returns once the client's messages have ended and all are answered.
+    ///
+    /// The items of one room are handled in order, each after the answer to the previous one. Those of different rooms
+    /// run concurrently, in this task, so a slow query in one room delays no other. Up to 32 run at a time, and further
+    /// messages are taken while those that run or wait have less than
+    /// [`max_message_bytes`](super::SocketOptions::max_message_bytes).
+    ///
+    /// A waiting message counts as unread: it is dropped after a minute, or by
+    /// [`close_members`](crate::Muster::close_members). The notice of a removal overtakes it.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, or `handler` panics, the running and waiting requests are dropped without an answer.
+    ///
+    /// # Examples
+    /// ```
+    /// use muster_router::websocket::{Client, ClientHandle, HandlerError, Incoming, Reply, Request};
+    /// use serde_json::json;
+    ///
+    /// async fn serve(mut client: Client) -> Result<(), HandlerError> {
+    ///     client.handle_requests(handle).await;
+    ///     Ok(())
+    /// }
+    ///
+    /// async fn handle(client: ClientHandle, incoming: Incoming<Request<String>>) -> Result<Reply, HandlerError> {
+    ///     let Incoming::Message(request) = incoming else { return Ok(Reply::default()) };
+    ///     Ok(json!({ "is_in": client.is_in(&request.room) }).into())
+    /// }
+    /// ```
+    pub async fn handle_requests<T, H, F>(&mut self, handler: H)
+    where
+        T: DeserializeOwned,
+        H: FnMut(ClientHandle, Incoming<Request<T>>) -> F,
+        F: Future<Output = Result<Reply, HandlerError>>,
+    {
+        lanes::run(&self.0, handler).await;
     }
 
     /// Returns a handle for another task.
     pub fn handle(&self) -> ClientHandle {
         self.0.clone()
+    }
+}
+
+impl ClientHandle {
+    pub(super) fn connection(&self) -> &Arc<Connection> {
+        &self.0
+    }
+
+    /// Decodes a message as JSON, or tells the client that it is invalid.
+    pub(super) fn decode<T: DeserializeOwned>(&self, frame: &Frame) -> Option<Incoming<T>> {
+        let error = match serde_json::from_slice(frame.as_bytes()) {
+            Ok(message) => return Some(Incoming::Message(message)),
+            Err(error) => error,
+        };
+        let layer = &self.0.layer;
+        layer.errors.record_invalid_message(self.id(), &error, layer.now());
+        self.0.notify(Event::Error {
+            key: request::key_of(frame.as_bytes()).as_deref(),
+            message: "invalid message",
+            is_retryable: false,
+            code: INVALID,
+            is_outcome_unknown: false,
+        });
+        None
     }
 }
 
@@ -409,7 +473,7 @@ impl ClientHandle {
 
     /// Tells the client the result of a request: [`Event::Confirmation`] or [`Event::Error`].
     ///
-    /// `to` is the [`Request`](super::Request), and a success is then a [`Reply`], which can carry data. It can also be
+    /// `to` is the [`Request`], and a success is then a [`Reply`], which can carry data. It can also be
     /// only the request's key, and a success is then `()`. An empty key gets no confirmation, but an error. If the
     /// client has gone, nothing is sent, and the handler can go on with its remaining messages.
     ///

@@ -14,9 +14,9 @@ use tokio::sync::Notify;
 use super::error::INTERNAL_ERROR;
 use super::guards::Guards;
 use super::layer::Layer;
-use super::state::{Account, Batch, ClientState, Close, Encoding, Limits, Listed, Turn};
+use super::state::{Account, Batch, ClientState, Close, Encoding, Limits, Listed, Taken, Taking, Turn};
 use super::stream::{SharedStream, Stream};
-use super::{ClientError, Event, HandlerError, Incoming, Refusal};
+use super::{ClientError, Event, HandlerError, Refusal};
 use crate::delivery::{Gap, GapCause, Message, Offer};
 use crate::driver::member::SocketMember;
 use crate::driver::random_seed;
@@ -122,11 +122,11 @@ impl Connection {
         drop(replaced);
     }
 
-    pub(super) fn poll_incoming(&self, context: &Context<'_>) -> Poll<Option<Incoming>> {
+    pub(super) fn poll_incoming(&self, context: &Context<'_>, taking: Taking) -> Poll<Option<Taken>> {
         let mut waker = Some(context.waker().clone());
         let now = self.layer.now();
         let incoming = self.update_locked(None, |locked, limits| {
-            let incoming = locked.state.poll_incoming(now, limits.options);
+            let incoming = locked.state.poll_incoming(taking, now, limits.options);
             if incoming.is_none() {
                 std::mem::swap(&mut locked.receiver, &mut waker);
             }

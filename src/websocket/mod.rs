@@ -112,6 +112,7 @@ mod history;
 #[cfg(any(feature = "history", feature = "presence"))]
 mod hubs;
 pub mod json;
+mod lanes;
 mod layer;
 pub(crate) mod metrics;
 mod options;

@@ -63,7 +63,7 @@ impl<S: AsRef<str> + ?Sized> ReplyTo for &S {
 }
 
 mod sealed {
-    use crate::websocket::{Action, Request};
+    use crate::websocket::Request;
 
     pub trait Address {
         fn key(&self) -> &str;
@@ -78,7 +78,7 @@ mod sealed {
         }
 
         fn is_idempotent(&self) -> bool {
-            matches!(self.action, Action::Join | Action::Leave)
+            Request::is_idempotent(self)
         }
     }
 

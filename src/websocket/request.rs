@@ -40,6 +40,10 @@ impl<T> Request<T> {
         let params = self.params.as_deref().unwrap_or("null");
         serde_json::from_str(params).map_err(|_| Refusal::new("invalid parameters").with_code(INVALID))
     }
+
+    pub(super) fn is_idempotent(&self) -> bool {
+        matches!(self.action, Action::Join | Action::Leave)
+    }
 }
 
 /// The operation of a [`Request`].

@@ -9,6 +9,7 @@ mod failures;
 mod format;
 mod handshake;
 mod history;
+mod lanes;
 mod leaks;
 mod lifecycle;
 mod listener;

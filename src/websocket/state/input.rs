@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::close::Close;
 use super::decoder::{Decoded, Decoder};
 use super::encoded::Memory;
+use super::limits::RESERVED_BYTES;
 use super::share::Share;
 use crate::node::Time;
 use crate::websocket::{Frame, SocketOptions};
@@ -29,6 +30,28 @@ const THROTTLE_STEP: Duration = Duration::from_millis(50);
 /// A client that waits for the node's memory tries again this often.
 const MEMORY_STEP: Duration = Duration::from_millis(250);
 
+/// How the handler takes a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Taking {
+    /// It has finished with the message when it asks for the next.
+    InTurn,
+    /// It holds several, and releases each.
+    Held,
+}
+
+/// The time at which a message was decoded, and its memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Arrival {
+    at: Time,
+    bytes: usize,
+}
+
+impl Arrival {
+    pub(super) fn is_stale(self, now: Time) -> bool {
+        now >= self.at + MAX_WAIT
+    }
+}
+
 pub(super) struct Input {
     decoder: Decoder,
     /// True after the client's close frame or violation of the protocol. Later bytes are discarded.
@@ -38,6 +61,8 @@ pub(super) struct Input {
     unread_bytes: usize,
     /// True from the handler's receipt of a message until it asks for the next.
     is_handling: bool,
+    /// The memory of the messages that the handler holds.
+    held_bytes: usize,
     full_since: Option<Time>,
     share: Share,
     frame_rate: Rate,
@@ -72,6 +97,7 @@ impl Input {
             unread: VecDeque::new(),
             unread_bytes: 0,
             is_handling: false,
+            held_bytes: 0,
             full_since: None,
             share: Share::new(memory),
             frame_rate: Rate::default(),
@@ -100,9 +126,14 @@ impl Input {
         self.pongs
     }
 
-    /// True while a message is unread, or the handler may still be at work on the last one.
+    /// True while a message is unread, or the handler may still be at work on one.
     pub(super) fn has_unhandled(&self) -> bool {
-        self.is_handling || !self.unread.is_empty()
+        self.is_handling || self.held_bytes > 0 || !self.unread.is_empty()
+    }
+
+    /// True if the handler must release a message before it takes another.
+    pub(super) fn holds_enough(&self, options: &SocketOptions) -> bool {
+        self.held_bytes >= options.max_message_bytes.max(RESERVED_BYTES)
     }
 
     /// True if a message that is decoded now may have waited in the stream through a pause of the process.
@@ -164,7 +195,7 @@ impl Input {
         }
         let undecoded = self.decoder.undecoded_len();
         // A tiny frame takes ten times its size once it is decoded.
-        let may_decode = self.share.allows(self.unread_bytes, options);
+        let may_decode = self.share.allows(self.unread_bytes + self.held_bytes, options);
         let decoded = if may_decode { self.decoder.next(options.max_message_bytes) } else { Ok(None) };
         let len = undecoded - self.decoder.undecoded_len();
         match decoded {
@@ -204,10 +235,19 @@ impl Input {
         self.count(now);
     }
 
-    pub(super) fn pop(&mut self, now: Time, options: &SocketOptions) -> Option<Frame> {
-        self.is_handling = !self.unread.is_empty();
-        let (_, message) = self.unread.pop_front()?;
-        self.unread_bytes -= MESSAGE_OVERHEAD + message.as_bytes().len();
+    pub(super) fn pop(
+        &mut self,
+        taking: Taking,
+        now: Time,
+        options: &SocketOptions,
+    ) -> Option<(Frame, Arrival)> {
+        self.is_handling = taking == Taking::InTurn && !self.unread.is_empty();
+        let (at, message) = self.unread.pop_front()?;
+        let bytes = MESSAGE_OVERHEAD + message.as_bytes().len();
+        self.unread_bytes -= bytes;
+        if taking == Taking::Held {
+            self.held_bytes += bytes;
+        }
         if self.unread_bytes < options.max_message_bytes {
             self.full_since = None;
         }
@@ -216,7 +256,13 @@ impl Input {
         }
         self.share.resize(self.heap_bytes());
         self.share.handle_progress(now);
-        Some(message)
+        Some((message, Arrival { at, bytes }))
+    }
+
+    pub(super) fn release(&mut self, arrival: Arrival, now: Time) {
+        self.held_bytes -= arrival.bytes;
+        self.share.resize(self.heap_bytes());
+        self.share.handle_progress(now);
     }
 
     /// Discards the unread messages.
@@ -235,7 +281,7 @@ impl Input {
     }
 
     fn heap_bytes(&self) -> usize {
-        self.unread_bytes + self.decoder.heap_bytes()
+        self.unread_bytes + self.held_bytes + self.decoder.heap_bytes()
     }
 
     fn count(&mut self, now: Time) {

@@ -36,7 +36,7 @@ pub(super) use self::close::{ABNORMAL, Cause, Close};
 use self::decoder::Decoded;
 pub(super) use self::encoded::{Encoded, Encoding, Memory, prefix};
 use self::input::Input;
-pub(super) use self::input::MAX_WAIT;
+pub(super) use self::input::{Arrival, MAX_WAIT, Taking};
 pub(super) use self::limits::Limits;
 use self::limits::RESERVED_BYTES;
 use self::output::Output;
@@ -45,7 +45,7 @@ use self::queue::{Key, Missed};
 use self::rooms::Rooms;
 pub(super) use self::rooms::{Mode, RoomId};
 use self::timers::{Timer, Timers};
-use super::{ClientError, Incoming, SocketOptions};
+use super::{ClientError, Frame, SocketOptions};
 use crate::delivery::{Gap, Message};
 use crate::node::Time;
 use crate::types::Group;
@@ -83,6 +83,12 @@ pub(super) struct Wakes {
     pub(super) receiver: bool,
     /// The queue has shrunk, the phase has changed, or the handler has finished with a closed client's input.
     pub(super) waiters: bool,
+}
+
+/// An item of the handler's input.
+pub(super) enum Taken {
+    Message(Frame, Arrival),
+    Removal(Group),
 }
 
 /// The state of one client. `G` holds the guards of one room.
@@ -651,21 +657,52 @@ impl<G: Default> ClientState<G> {
 // The handler: receiving, sending and closing.
 impl<G: Default> ClientState<G> {
     /// Returns the next removal or message, `Some(None)` once there will be no more, or `None` if the caller must wait.
-    pub(super) fn poll_incoming(&mut self, now: Time, options: &SocketOptions) -> Option<Option<Incoming>> {
+    pub(super) fn poll_incoming(
+        &mut self,
+        taking: Taking,
+        now: Time,
+        options: &SocketOptions,
+    ) -> Option<Option<Taken>> {
         if let Some(group) = self.rooms.report_removal() {
-            return Some(Some(Incoming::Removed(group)));
+            if taking == Taking::InTurn {
+                self.acknowledge_removal(&group);
+            }
+            return Some(Some(Taken::Removal(group)));
+        }
+        if self.input.holds_enough(options) {
+            return None;
         }
         let was_full = self.input.is_full();
         if self.input.is_next_stale(now) {
             self.drop_input(Close::input_unread());
         }
-        let message = self.input.pop(now, options);
+        let message = self.input.pop(taking, now, options);
         self.wakes.task |= was_full && !self.input.is_full();
         self.wakes.waiters |= message.is_none() && !self.accepts_frames();
         if message.is_none() && self.phase == Phase::Open {
             return None;
         }
-        Some(message.map(Incoming::Message))
+        Some(message.map(|(frame, arrival)| Taken::Message(frame, arrival)))
+    }
+
+    /// The handler knows of the client's removal from `group`, so its next call may let the client in again.
+    pub(super) fn acknowledge_removal(&mut self, group: &Group) {
+        self.rooms.take_unknown_removal(group);
+    }
+
+    /// True if the handler may begin with a held message. Closes the connection if that is stale.
+    pub(super) fn may_handle(&mut self, arrival: Arrival, now: Time) -> bool {
+        if arrival.is_stale(now) {
+            self.drop_input(Close::input_unread());
+            return false;
+        }
+        !self.is_expelled
+    }
+
+    /// The handler has finished with a held message.
+    pub(super) fn release(&mut self, arrival: Arrival, now: Time) {
+        self.input.release(arrival, now);
+        self.wakes.waiters |= !self.accepts_frames();
     }
 
     /// True while the handler may still act on a message of the client, unless a removal stops it.

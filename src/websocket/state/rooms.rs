@@ -48,10 +48,10 @@ pub(crate) struct Room<G> {
 
 struct Removal {
     group: Group,
-    /// True once `recv` has returned it.
+    /// True once its notice has been taken.
     is_reported: bool,
-    /// True once a call that enters the group has failed because of it.
-    has_failed_a_call: bool,
+    /// True once the handler has that notice, or a call that enters the group has failed because of it.
+    is_known: bool,
 }
 
 pub(super) struct Rooms<G> {
@@ -103,9 +103,7 @@ impl<G: Default> Rooms<G> {
         let Some(removal) = self.removals.iter_mut().find(|removal| removal.group == *group) else {
             return false;
         };
-        let is_known = removal.is_reported || removal.has_failed_a_call;
-        removal.has_failed_a_call = true;
-        !is_known
+        !std::mem::replace(&mut removal.is_known, true)
     }
 
     /// Counts a call that enters `group`. Returns `None` if that would be more than `max_groups`.
@@ -173,11 +171,7 @@ impl<G: Default> Rooms<G> {
         if self.removals.len() >= max_groups {
             self.removals.pop_front();
         }
-        self.removals.push_back(Removal {
-            group: group.clone(),
-            is_reported: false,
-            has_failed_a_call: false,
-        });
+        self.removals.push_back(Removal { group: group.clone(), is_reported: false, is_known: false });
     }
 
     /// Returns the next removal that the handler has not been told of.

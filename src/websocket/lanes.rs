@@ -1,0 +1,158 @@
+//! Runs a client's requests concurrently, and in order within each room.
+//!
+//! A *lane* is a room with one running job and the jobs that wait behind it. All run in the handler's task. A job's
+//! message stays in the client's count of input until the job has ended, so the node's limits cover it, and a client
+//! that has hung up stays a member.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use serde::de::DeserializeOwned;
+
+use super::connection::Connection;
+use super::state::{Arrival, Taken, Taking};
+use super::{ClientHandle, HandlerError, Incoming, Reply, Request};
+use crate::runtime::coop;
+use crate::types::Group;
+
+/// The most jobs of one client that run at a time.
+const MAX_LANES: usize = 32;
+
+/// The room of a lane, or `None` for the connection's own requests.
+type LaneKey = Option<Group>;
+
+struct Job<T> {
+    incoming: Incoming<Request<T>>,
+    /// `None` for the notice of a removal.
+    held: Option<Held>,
+}
+
+/// A message's part in the count of input.
+struct Held {
+    connection: Arc<Connection>,
+    arrival: Arrival,
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        let now = self.connection.layer.now();
+        self.connection.update(|state, _| state.release(self.arrival, now));
+    }
+}
+
+struct Lanes<'a, T> {
+    client: &'a ClientHandle,
+    waiting: Vec<(LaneKey, VecDeque<Job<T>>)>,
+    has_input_ended: bool,
+    /// True once a message was stale, or the client was expelled. No later message may run.
+    is_dropping: bool,
+}
+
+pub(super) async fn run<T, H, F>(client: &ClientHandle, mut handler: H)
+where
+    T: DeserializeOwned,
+    H: FnMut(ClientHandle, Incoming<Request<T>>) -> F,
+    F: Future<Output = Result<Reply, HandlerError>>,
+{
+    let mut lanes = Lanes { client, waiting: Vec::new(), has_input_ended: false, is_dropping: false };
+    let mut running = FuturesUnordered::new();
+    poll_fn(|context| {
+        loop {
+            let next = match running.poll_next_unpin(context) {
+                Poll::Ready(Some(ended)) => lanes.advance(ended),
+                Poll::Ready(None) if lanes.has_input_ended => return Poll::Ready(()),
+                Poll::Ready(None) | Poll::Pending => ready!(lanes.poll_take(context)),
+            };
+            let Some((lane, Job { incoming, held })) = next else { continue };
+            let (key, is_idempotent) = match &incoming {
+                Incoming::Message(request) => (request.key.clone(), request.is_idempotent()),
+                Incoming::Removed(_) => (String::new(), false),
+            };
+            let handling = handler(client.clone(), incoming);
+            // Boxed, because the set keeps the memory of one future for as long as the client is connected.
+            running.push(Box::pin(async move {
+                client.answer(&key, is_idempotent, handling.await).await;
+                drop(held);
+                lane
+            }));
+        }
+    })
+    .await;
+}
+
+impl<T: DeserializeOwned> Lanes<'_, T> {
+    /// Takes the next item of input, if the bounds allow it. Returns a job if one must start.
+    fn poll_take(&mut self, context: &mut Context<'_>) -> Poll<Option<(LaneKey, Job<T>)>> {
+        if self.has_input_ended || self.waiting.len() >= MAX_LANES {
+            return Poll::Pending;
+        }
+        let connection = self.client.connection();
+        let taken =
+            ready!(coop::poll_next(context, |context| connection.poll_incoming(context, Taking::Held)));
+        let job = match taken {
+            Some(Taken::Message(frame, arrival)) => {
+                let held = Some(Held { connection: connection.clone(), arrival });
+                self.client.decode(&frame).map(|incoming| Job { incoming, held })
+            }
+            Some(Taken::Removal(group)) => Some(Job { incoming: Incoming::Removed(group), held: None }),
+            None => {
+                self.has_input_ended = true;
+                None
+            }
+        };
+        Poll::Ready(job.and_then(|job| self.add(job)))
+    }
+
+    fn add(&mut self, job: Job<T>) -> Option<(LaneKey, Job<T>)> {
+        let key = match &job.incoming {
+            Incoming::Message(request) => Some(Group::from(&request.room)),
+            Incoming::Removed(group) => Some(group.clone()),
+        };
+        let Some((_, jobs)) = self.waiting.iter_mut().find(|(lane, _)| *lane == key) else {
+            if !self.may_start(&job) {
+                return None;
+            }
+            self.waiting.push((key.clone(), VecDeque::new()));
+            return Some((key, job));
+        };
+        if job.held.is_some() {
+            jobs.push_back(job);
+        } else {
+            // As in `recv`, the notice overtakes the messages.
+            jobs.push_front(job);
+        }
+        None
+    }
+
+    /// Returns the next job of a lane whose running job has ended. Removes the lane if it has none.
+    fn advance(&mut self, key: LaneKey) -> Option<(LaneKey, Job<T>)> {
+        let index = self.waiting.iter().position(|(lane, _)| *lane == key)?;
+        while let Some(job) = self.waiting.get_mut(index)?.1.pop_front() {
+            if self.may_start(&job) {
+                return Some((key, job));
+            }
+        }
+        self.waiting.swap_remove(index);
+        if self.waiting.is_empty() {
+            self.waiting.shrink_to(1);
+        }
+        None
+    }
+
+    fn may_start(&mut self, job: &Job<T>) -> bool {
+        let connection = self.client.connection();
+        if let Incoming::Removed(group) = &job.incoming {
+            // Not earlier, or a request that was running in the room could undo the removal.
+            connection.update(|state, _| state.acknowledge_removal(group));
+            return true;
+        }
+        if let Some(held) = &job.held {
+            let now = connection.layer.now();
+            self.is_dropping |= !connection.update(|state, _| state.may_handle(held.arrival, now));
+        }
+        !self.is_dropping
+    }
+}
