@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -14,8 +15,8 @@ use super::entering::{Entering, Greeting};
 use super::failure::{Failure, INVALID};
 use super::state::{Account, Close, Encoding, Taken, Taking, prefix};
 use super::{
-    ClientError, Entrance, Event, Frame, HandlerError, Incoming, Reply, ReplyTo, Request, Room, lanes,
-    request,
+    ClientError, Entrance, Event, Frame, HandlerError, Incoming, Refresh, Reply, ReplyTo, Request, Room,
+    lanes, request,
 };
 #[cfg(feature = "history")]
 use crate::history::{History, HistoryError, Start};
@@ -25,6 +26,8 @@ use crate::types::{Group, MemberId};
 
 /// The most bytes of a refusal's text that a client gets.
 const MAX_ERROR_LEN: usize = 300;
+/// A longer login is cut to this, so that no deadline overflows.
+const MAX_LOGIN: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// One connected client, as its handler gets it from [`Sockets::accept`](super::Sockets::accept).
 ///
@@ -145,6 +148,11 @@ impl ClientHandle {
             Ok(message) => return Some(Incoming::Message(message)),
             Err(error) => error,
         };
+        if self.0.update(|state, _| state.expiry()).is_some()
+            && let Some(refresh) = Refresh::decode(frame.as_bytes())
+        {
+            return Some(Incoming::Refresh(refresh));
+        }
         let layer = &self.0.layer;
         layer.errors.record_invalid_message(self.id(), &error, layer.now());
         self.0.notify(Event::Error {
@@ -546,6 +554,19 @@ impl ClientHandle {
             Err(closed) => Some(Err(closed)),
         });
         sent.await
+    }
+
+    /// Sets the time until the client's login expires, or `None` if it never does, which is the default.
+    ///
+    /// The client learns it from an [`Event::Heartbeat`] at once, and can send a new token in time. That arrives as
+    /// [`Incoming::Refresh`]: check that the token is valid **and for the same user**, call this again, and reply.
+    /// Otherwise the client is closed at the expiry with code 1013, so that it logs in again.
+    pub fn set_expiry(&self, remaining: Option<Duration>) {
+        let now = self.0.layer.now();
+        let expiry = remaining.map(|remaining| now + remaining.min(MAX_LOGIN));
+        if self.0.update(|state, _| state.set_expiry(expiry)) {
+            self.0.send_heartbeat();
+        }
     }
 
     /// Closes the connection after the queued frames. Does nothing if it is closing already.

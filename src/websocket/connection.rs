@@ -182,9 +182,12 @@ impl Connection {
 
     pub(super) fn send_heartbeat(&self) {
         let interval = self.layer.options.ping_interval;
+        let now = self.layer.now();
+        let expires_in = self.locked.lock().state.expiry().map(|expiry| expiry.saturating_sub(now));
         // A failed heartbeat is no loss that needs a gap.
-        if let encoding @ Encoding::Frame(_) = self.layer.encoder.event(Event::Heartbeat { interval }) {
-            let now = self.layer.now();
+        if let encoding @ Encoding::Frame(_) =
+            self.layer.encoder.event(Event::Heartbeat { interval, expires_in })
+        {
             self.update(|state, limits| state.push_notice(&encoding, now, limits));
         }
     }

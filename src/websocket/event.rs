@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::Value;
 
+use super::Refresh;
 use crate::delivery::Message;
 #[cfg(feature = "history")]
 use crate::history::{HistoryMessage, Position, Reset};
@@ -64,6 +65,9 @@ pub enum Incoming<T = Frame> {
     /// [`Muster::remove_members`](crate::Muster::remove_members) has removed the client from this group. The notice
     /// overtakes the client's unread messages.
     Removed(Group),
+    /// The client offers a new token. Only `recv_json` and `handle_requests` yield it, while the client has an
+    /// [expiry](super::ClientHandle::set_expiry).
+    Refresh(Refresh),
 }
 
 /// Something that the layer tells a client. The [encoder](super::SocketOptions::encoder) turns it into a frame.
@@ -149,6 +153,8 @@ pub enum Event<'a> {
     Heartbeat {
         /// A client gets a heartbeat or another frame at least this often.
         interval: Duration,
+        /// The time until the login [expires](super::ClientHandle::set_expiry), if it does.
+        expires_in: Option<Duration>,
     },
     /// The request with this key has succeeded; see [`ClientHandle::reply`](super::ClientHandle::reply).
     #[non_exhaustive]

@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 
 use super::origins::Origins;
 use super::state::decoder::{Decoded, Decoder};
-use super::{Event, Frame, Request, json, request, upgrade};
+use super::{Event, Frame, Refresh, Request, json, request, upgrade};
 use crate::delivery::Message;
 use crate::types::{BroadcastId, Incarnation, NodeId, Peer};
 
@@ -85,6 +85,10 @@ pub fn websocket_json(input: &[u8]) -> bool {
         assert_eq!((field("type"), field("room")), (Some(r#""message""#), Some(r#""lobby""#)), "{frame:?}");
     }
     let key = request::key_of(input);
+    if let Some(refresh) = Refresh::decode(input) {
+        assert!(key.is_none_or(|key| key == refresh.key));
+        return true;
+    }
     let Ok(request) = serde_json::from_slice::<Request<Value>>(input) else { return false };
     assert!(key.is_none_or(|key| key == request.key));
     assert!(request.params::<Box<RawValue>>().is_ok());

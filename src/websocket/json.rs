@@ -116,6 +116,8 @@ enum Object<'a> {
     },
     Heartbeat {
         interval: u128,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        expires_in: Option<u128>,
     },
     Ok {
         key: &'a str,
@@ -176,7 +178,10 @@ fn to_frame(event: Event<'_>, to_payload: ToPayload) -> Option<Frame> {
             Object::PresenceCount { room: name(group), keys, entries }
         }
         Event::Removed { group } => Object::Removed { room: group.map(name) },
-        Event::Heartbeat { interval } => Object::Heartbeat { interval: interval.as_millis() },
+        Event::Heartbeat { interval, expires_in } => Object::Heartbeat {
+            interval: interval.as_millis(),
+            expires_in: expires_in.map(|time| time.as_millis()),
+        },
         Event::Confirmation { key, data } => Object::Ok { key, data },
         Event::Error { key, message, is_retryable, code, is_outcome_unknown } => {
             let outcome = if is_outcome_unknown { "unknown" } else { "refused" };

@@ -69,6 +69,7 @@ where
             let Some((lane, Job { incoming, held })) = next else { continue };
             let (key, is_idempotent) = match &incoming {
                 Incoming::Message(request) => (request.key.clone(), request.is_idempotent()),
+                Incoming::Refresh(refresh) => (refresh.key.clone(), true),
                 Incoming::Removed(_) => (String::new(), false),
             };
             let handling = handler(client.clone(), incoming);
@@ -110,6 +111,7 @@ impl<T: DeserializeOwned> Lanes<'_, T> {
         let key = match &job.incoming {
             Incoming::Message(request) => Some(Group::from(&request.room)),
             Incoming::Removed(group) => Some(group.clone()),
+            Incoming::Refresh(_) => None,
         };
         let Some((_, jobs)) = self.waiting.iter_mut().find(|(lane, _)| *lane == key) else {
             if !self.may_start(&job) {

@@ -77,6 +77,7 @@
 //! | [`close_members`](crate::Muster::close_members) | The same for all its groups, and it is closed. Its unread messages are discarded. |
 //! | The node learns that it was [presumed dead](crate::guide::rooms#removing-a-user), and may have missed a removal. | It is closed with a code that makes it reconnect, before it receives anything more. Its next handler authorizes it again. |
 //! | The node has refused the calls of a history for 10 s, for lack of a [majority](crate::guide::failures#the-majority). | If it follows that history or tries to, it is closed with a code that makes it reconnect, so that it can resume on another node. The node keeps passing `serving`. |
+//! | Its login [expires](ClientHandle::set_expiry). | It is closed with a code that makes it reconnect, for which it needs a new token. |
 //! | [`Sockets::stop`], or the scope stops | It is closed with a code that makes it reconnect. |
 //!
 //! A closed client leaves presence at once. It stays a member of its groups until its handler has finished with its
@@ -145,7 +146,7 @@ pub use error::{ClientError, HandlerError, Refusal, StopTimeout};
 pub use event::{Event, Frame, Incoming};
 pub use options::SocketOptions;
 pub use reply::{Reply, ReplyTo};
-pub use request::{Action, Request};
+pub use request::{Action, Refresh, Request};
 pub use room::Room;
 pub use sockets::Sockets;
 pub use test_client::{TestClient, TestError};

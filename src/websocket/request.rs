@@ -1,5 +1,7 @@
 //! A client's request in the default format.
 
+use std::fmt;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, de};
 use serde_json::value::RawValue;
@@ -101,6 +103,37 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Request<T> {
             action,
             params: fields.params.map(Into::into),
         })
+    }
+}
+
+/// A client's request to extend its login; see [`set_expiry`](super::ClientHandle::set_expiry).
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Refresh {
+    /// The key that the reply repeats. It is empty if the client wants no confirmation.
+    pub key: String,
+    /// The new token, which nothing has checked yet.
+    pub token: String,
+}
+
+impl Refresh {
+    pub(super) fn decode(message: &[u8]) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct Fields {
+            #[serde(rename = "type")]
+            kind: String,
+            key: Option<String>,
+            token: String,
+        }
+        let Fields { kind, key, token } = serde_json::from_slice(message).ok()?;
+        (kind == "refresh").then(|| Self { key: key.unwrap_or_default(), token })
+    }
+}
+
+/// Leaves the token out.
+impl fmt::Debug for Refresh {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Refresh").field("key", &self.key).finish_non_exhaustive()
     }
 }
 

@@ -5,6 +5,7 @@
 mod bad_input;
 mod budgets;
 mod enter;
+mod expiry;
 mod failures;
 mod format;
 mod handshake;

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 pub(crate) enum Cause {
     /// The client has closed the connection, or its stream has failed.
     Client,
-    /// The handler has returned `Ok` or called `close`.
+    /// The handler has returned `Ok` or called `close`, or the expiry that it has set has passed.
     Handler,
     /// The handler has failed or stopped receiving, or the encoder could not encode a gap.
     Error,
@@ -110,6 +110,10 @@ impl Close {
 
     pub(super) fn input_unread() -> Self {
         Self::new(Cause::Error, 1013, "the server has not read the client's messages for a minute")
+    }
+
+    pub(super) fn expired() -> Self {
+        Self::new(Cause::Handler, 1013, "the login has expired")
     }
 
     pub(super) fn hoarding() -> Self {

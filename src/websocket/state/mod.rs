@@ -279,6 +279,9 @@ impl<G: Default> ClientState<G> {
         if self.timers.take_expired(Timer::Stop, now) {
             self.abort(Close::stopping(), now);
         }
+        if self.timers.take_expired(Timer::Expiry, now) {
+            self.close(Close::expired());
+        }
         if has_expired(self.input_deadline()) {
             self.close(Close::input_unread());
         }
@@ -734,6 +737,22 @@ impl<G: Default> ClientState<G> {
     pub(super) fn send(&mut self, encoding: &Encoding) {
         self.push(RoomId::NONE, None, Account::Sends, encoding);
         self.output.schedule_at_once();
+    }
+
+    pub(super) fn expiry(&self) -> Option<Time> {
+        self.timers.get(Timer::Expiry)
+    }
+
+    /// Returns `true` if that is a change.
+    pub(super) fn set_expiry(&mut self, expiry: Option<Time>) -> bool {
+        if expiry == self.expiry() {
+            return false;
+        }
+        self.timers.clear(Timer::Expiry);
+        if let Some(expiry) = expiry {
+            self.set_timer(Timer::Expiry, expiry);
+        }
+        true
     }
 
     /// Ends the client's messages, and closes the connection once the handler has finished with the earlier ones.

@@ -8,6 +8,8 @@ pub(super) enum Timer {
     Ping,
     /// Reports a possible gap, at a random time after it was raised.
     PossibleGap,
+    /// Closes a client whose login has not been refreshed.
+    Expiry,
     /// Closes a client of a stopping server, whether or not its handler has finished.
     Stop,
     /// Drops the stream of a client that does not answer the close frame.
@@ -31,6 +33,14 @@ impl Timers {
     /// Sets a timer, also to a later time.
     pub(super) fn reset(&mut self, timer: Timer, at: Time) {
         self.0[timer as usize] = Some(at);
+    }
+
+    pub(super) fn clear(&mut self, timer: Timer) {
+        self.0[timer as usize] = None;
+    }
+
+    pub(super) fn get(&self, timer: Timer) -> Option<Time> {
+        self.0[timer as usize]
     }
 
     /// Clears `timer` and returns `true` if it has expired.
