@@ -475,7 +475,7 @@ impl ClientHandle {
     /// # Cancel safety
     /// This method is cancel safe: if the future is dropped before it completes, nothing was queued.
     pub async fn send(&self, frame: impl Into<Frame>) -> Result<(), ClientError> {
-        let encoding = self.0.layer.encoder.frame(&frame.into());
+        let encoding = self.0.encoder.frame(&frame.into());
         self.send_encoded(&encoding).await
     }
 
@@ -520,7 +520,7 @@ impl ClientHandle {
         let Reply { data, entrance } = reply;
         let has_state = data.is_some() && key.is_some();
         let encoding = key.map_or(Encoding::Nothing, |key| {
-            self.0.layer.encoder.event(Event::Confirmation { key, data: data.as_ref() })
+            self.0.encoder.event(Event::Confirmation { key, data: data.as_ref() })
         });
         // It can be many times as large as its frame, and the client may be slow.
         drop(data);
@@ -533,7 +533,7 @@ impl ClientHandle {
 
     fn encode_error(&self, key: Option<&str>, is_idempotent: bool, error: &HandlerError) -> Encoding {
         let failure = Failure::of(error, self.0.has_unkeyed_publish.load(Ordering::Relaxed));
-        self.0.layer.encoder.event(Event::Error {
+        self.0.encoder.event(Event::Error {
             key,
             message: prefix(self.0.disclose("a client's request has failed", error), MAX_ERROR_LEN),
             is_retryable: failure.is_retryable(is_idempotent),

@@ -11,6 +11,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use tokio::sync::Notify;
 
+use super::encoder::Encoder;
 use super::error::INTERNAL_ERROR;
 use super::guards::Guards;
 use super::layer::Layer;
@@ -28,6 +29,7 @@ pub(super) type State = ClientState<Guards>;
 
 pub(super) struct Connection {
     pub(super) layer: Arc<Layer>,
+    pub(super) encoder: Arc<Encoder>,
     pub(super) id: MemberId,
     pub(super) stream: SharedStream,
     /// True once a publish without a key has failed and may be stored. Its error looks like that of one with a key.
@@ -49,12 +51,13 @@ struct Locked {
 }
 
 impl Connection {
-    pub(super) fn new(layer: Arc<Layer>, stream: Stream) -> Arc<Self> {
+    pub(super) fn new(layer: Arc<Layer>, encoder: Arc<Encoder>, stream: Stream) -> Arc<Self> {
         let state =
             State::new(layer.now(), &layer.options, layer.metrics.input_memory.clone(), random_seed());
         Arc::new_cyclic(|this| Self {
             id: layer.muster.new_member(),
             layer,
+            encoder,
             stream: SharedStream::new(stream),
             has_unkeyed_publish: AtomicBool::new(false),
             locked: Mutex::new(Locked { state, task: None, receiver: None, counted_bytes: 0 }),
@@ -166,7 +169,7 @@ impl Connection {
 
     /// Encodes and queues an event that cannot wait.
     pub(super) fn notify(&self, event: Event<'_>) {
-        let encoding = self.layer.encoder.event(event);
+        let encoding = self.encoder.event(event);
         let now = self.layer.now();
         self.update(|state, limits| state.push_notice(&encoding, now, limits));
     }
@@ -185,9 +188,7 @@ impl Connection {
         let now = self.layer.now();
         let expires_in = self.locked.lock().state.expiry().map(|expiry| expiry.saturating_sub(now));
         // A failed heartbeat is no loss that needs a gap.
-        if let encoding @ Encoding::Frame(_) =
-            self.layer.encoder.event(Event::Heartbeat { interval, expires_in })
-        {
+        if let encoding @ Encoding::Frame(_) = self.encoder.event(Event::Heartbeat { interval, expires_in }) {
             self.update(|state, limits| state.push_notice(&encoding, now, limits));
         }
     }
@@ -199,7 +200,7 @@ impl Connection {
             Turn::Rest(until) => return Some(until),
             Turn::Skip => return None,
         }
-        let encoder = &self.layer.encoder;
+        let encoder = &self.encoder;
         let is_encoded = batch
             .encode_gaps(|gap| encoder.event(Event::Gap { group: gap.group.as_ref(), missed: gap.count }));
         if !is_encoded {
@@ -235,7 +236,7 @@ impl SocketMember for Connection {
     }
 
     fn offer(&self, message: &Message) -> Offer {
-        let encoding = self.layer.encoder.message(message);
+        let encoding = self.encoder.message(message);
         let is_queued = self.update(|state, limits| state.offer_broadcast(message, encoding, limits));
         if is_queued { Offer::Accepted } else { Offer::Dropped(1) }
     }
@@ -245,7 +246,7 @@ impl SocketMember for Connection {
         if gap.cause() != GapCause::Removed {
             return self.update(|state, limits| state.handle_gap(gap, group, now, limits.options));
         }
-        let notice = self.layer.encoder.event(Event::Removed { group: Some(group) });
+        let notice = self.encoder.event(Event::Removed { group: Some(group) });
         if let Some(guards) = self.update(|state, limits| state.handle_removal(group, &notice, now, limits)) {
             guards.leave_now();
         }
@@ -256,7 +257,7 @@ impl SocketMember for Connection {
     }
 
     fn close(&self) {
-        let notice = self.layer.encoder.event(Event::Removed { group: None });
+        let notice = self.encoder.event(Event::Removed { group: None });
         let now = self.layer.now();
         for guards in self.update(|state, _| state.handle_expulsion(&notice, now)) {
             guards.leave_now();

@@ -54,7 +54,7 @@ impl Entrance {
     /// # Cancel safety
     /// If the future is dropped before it completes, nothing was sent and the `enter` is undone.
     pub async fn greet(self, greeting: impl Into<Frame>) -> Result<(), ClientError> {
-        let encoding = self.connection.layer.encoder.frame(&greeting.into());
+        let encoding = self.connection.encoder.frame(&greeting.into());
         self.complete(Greeting { encoding: &encoding, has_state: false }).await
     }
 

@@ -1,7 +1,8 @@
 //! Sends a history's messages to the clients that follow it.
 //!
-//! A room's *dispatcher* has one subscription on this node. It encodes each message once, and queues it for all *live*
-//! followers. Any other follower is *catching up*: its own task reads a subscription of its own, as fast as its client.
+//! A room's *dispatcher* has one subscription on this node. It encodes each message once in each format, and queues it for all
+//! *live* followers. Any other follower is *catching up*: its own task reads a subscription of its own, as fast as its
+//! client.
 //!
 //! ```text
 //!   follow ──▶ catching up ── reaches the dispatcher's position ──▶ live
@@ -21,13 +22,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_core::Stream;
+use smallvec::SmallVec;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
 use super::connection::{Connection, State};
+use super::encoder::{Encoder, PerFormat};
 use super::guards::Guards;
 use super::hubs::{Hub, Hubs};
-use super::layer::Layer;
 use super::room_budget::Charge;
 use super::state::{Account, Close, Encoding};
 use super::subscription_reader::{self, Audience};
@@ -61,6 +63,28 @@ struct LiveFollowers {
     position: Option<Position>,
     /// By the follower's number.
     live: BTreeMap<u64, Live>,
+    /// Their encoders, each with its number of followers.
+    formats: SmallVec<[(Arc<Encoder>, usize); 2]>,
+}
+
+impl LiveFollowers {
+    fn insert(&mut self, number: u64, live: Live) {
+        let encoder = &live.connection.encoder;
+        match self.formats.iter_mut().find(|(known, _)| Arc::ptr_eq(known, encoder)) {
+            Some((_, count)) => *count += 1,
+            None => self.formats.push((encoder.clone(), 1)),
+        }
+        self.live.insert(number, live);
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Live> {
+        let live = self.live.remove(&number)?;
+        self.formats.retain(|(encoder, count)| {
+            *count -= usize::from(Arc::ptr_eq(encoder, &live.connection.encoder));
+            *count > 0
+        });
+        Some(live)
+    }
 }
 
 struct Live {
@@ -124,10 +148,10 @@ impl NewFollower {
         let layer = &connection.layer;
         let charge = Charge::for_call(connection, FOLLOWER_BYTES)?;
         let subscription = Box::new(history.subscribe(group.clone(), start).await?);
-        let first = layer.encoder.event(Event::Following { group, position: subscription.position() });
+        let first = connection.encoder.event(Event::Following { group, position: subscription.position() });
         let dispatcher =
             layer.dispatchers.get_or_start((history.config().name.clone(), group.clone()), |dispatcher| {
-                layer.spawn(run_dispatcher(dispatcher, layer.clone(), history.clone(), group.clone()))
+                layer.spawn(run_dispatcher(dispatcher, history.clone(), group.clone()))
             });
         if charge.is_some() {
             dispatcher.charge_once(&layer.room_budget, DISPATCHER_BYTES)?;
@@ -167,8 +191,8 @@ fn is_following(state: &State, group: &Group, number: u64) -> bool {
     state.guards(group).and_then(|guards| guards.following.as_ref()).is_some_and(|own| own.number == number)
 }
 
-fn encode(layer: &Layer, group: &Group, event: &HistoryEvent) -> Encoding {
-    layer.encoder.event(match event {
+fn encode(encoder: &Encoder, group: &Group, event: &HistoryEvent) -> Encoding {
+    encoder.event(match event {
         HistoryEvent::Message(message) => Event::HistoryMessage { group, message },
         HistoryEvent::Reset(reset) => Event::Reset { group, reset: *reset },
     })
@@ -186,10 +210,10 @@ async fn subscribe(history: &History, group: &Group, start: Start) -> Option<Box
 }
 
 /// Until the dispatcher has a position, and after it has ended, each follower reads by itself.
-async fn run_dispatcher(dispatcher: Arc<Dispatcher>, layer: Arc<Layer>, history: History, group: Group) {
+async fn run_dispatcher(dispatcher: Arc<Dispatcher>, history: History, group: Group) {
     let Some(subscription) = subscribe(&history, &group, Start::Now).await else { return };
     dispatcher.set_position(subscription.position());
-    subscription_reader::run(subscription, Room { dispatcher: dispatcher.clone(), layer, group }).await;
+    subscription_reader::run(subscription, Room { dispatcher: dispatcher.clone(), group }).await;
     let followers = std::mem::take(&mut *dispatcher.followers.lock());
     drop(followers);
 }
@@ -197,7 +221,6 @@ async fn run_dispatcher(dispatcher: Arc<Dispatcher>, layer: Arc<Layer>, history:
 /// The live followers of one room.
 struct Room {
     dispatcher: Arc<Dispatcher>,
-    layer: Arc<Layer>,
     group: Group,
 }
 
@@ -207,8 +230,12 @@ impl Audience for Room {
     }
 
     fn deliver(&self, event: &HistoryEvent) {
-        let encoding = encode(&self.layer, &self.group, event);
-        self.dispatcher.deliver(&self.group, &encoding, event.position());
+        let formats = self.dispatcher.followers.lock().formats.clone();
+        let mut encodings = PerFormat::default();
+        for (encoder, _) in &formats {
+            encodings.get_or_encode(encoder, |encoder| encode(encoder, &self.group, event));
+        }
+        self.dispatcher.deliver(&self.group, &encodings, event.position());
     }
 
     fn skip_to(&self, position: Position) {
@@ -222,8 +249,9 @@ impl Dispatcher {
         self.advanced.notify_waiters();
     }
 
-    /// Queues an event for the live followers, and pauses those that have no space.
-    fn deliver(&self, group: &Group, encoding: &Encoding, position: Position) {
+    /// Queues an event for the live followers, and pauses those that have no space. It also pauses the first of a format
+    /// that has gone live while the event was encoded, because no encoder may run under the lock.
+    fn deliver(&self, group: &Group, encodings: &PerFormat, position: Position) {
         let mut followers = self.followers.lock();
         let mut full = Vec::new();
         for (number, live) in &followers.live {
@@ -231,7 +259,9 @@ impl Dispatcher {
                 if !is_following(state, group, *number) {
                     return;
                 }
-                if state.fits(Account::History, limits) {
+                if let Some(encoding) = encodings.get(&live.connection.encoder)
+                    && state.fits(Account::History, limits)
+                {
                     state.push_to_room(group, Account::History, encoding);
                 } else {
                     state.set_behind(group, true);
@@ -241,7 +271,7 @@ impl Dispatcher {
         }
         let previous = followers.position.replace(position);
         for number in full {
-            if let (Some(live), Some(previous)) = (followers.live.remove(&number), previous) {
+            if let (Some(live), Some(previous)) = (followers.remove(number), previous) {
                 let _ended = live.pause.send(previous);
             }
         }
@@ -322,7 +352,7 @@ impl FollowTask {
             return None;
         }
         let (pause, paused) = oneshot::channel();
-        followers.live.insert(self.number, Live { connection: self.connection.clone(), pause });
+        followers.insert(self.number, Live { connection: self.connection.clone(), pause });
         self.connection.update(|state, _| {
             if is_following(state, &self.group, self.number) {
                 state.set_behind(&self.group, false);
@@ -332,7 +362,7 @@ impl FollowTask {
     }
 
     fn push(&self, event: &HistoryEvent) {
-        let encoding = encode(&self.connection.layer, &self.group, event);
+        let encoding = encode(&self.connection.encoder, &self.group, event);
         self.connection.update(|state, _| {
             if is_following(state, &self.group, self.number) {
                 state.push_to_room(&self.group, Account::History, &encoding);
@@ -343,7 +373,7 @@ impl FollowTask {
 
 impl Drop for FollowTask {
     fn drop(&mut self) {
-        let live = self.dispatcher.followers.lock().live.remove(&self.number);
+        let live = self.dispatcher.followers.lock().remove(self.number);
         drop(live);
     }
 }

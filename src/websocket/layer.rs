@@ -7,7 +7,6 @@ use tokio::task::JoinSet;
 
 use super::SocketOptions;
 use super::admission::{Admission, Stage};
-use super::encoder::Encoder;
 use super::error_log::ErrorLog;
 use super::extension::Layers;
 use super::metrics::{Metrics, Totals};
@@ -20,7 +19,6 @@ use crate::node::Time;
 pub(super) struct Layer {
     pub(super) muster: Muster,
     pub(super) options: SocketOptions,
-    pub(super) encoder: Encoder,
     pub(super) metrics: Arc<Metrics>,
     pub(super) errors: ErrorLog,
     pub(super) admission: Admission,
@@ -49,7 +47,6 @@ impl Layer {
             }
             Self {
                 muster: muster.clone(),
-                encoder: Encoder::new(options.encode.clone(), metrics.memory.clone(), driver.clone()),
                 room_budget: super::room_budget::RoomBudget::new(&options),
                 options,
                 metrics,

@@ -47,7 +47,8 @@
 //! # Formats
 //!
 //! By default, each [`Event`] is a [JSON object](json), which [`BROWSER_MODULE`] understands. An
-//! [encoder](SocketOptions::encoder) of your own can give any other text or binary format.
+//! [encoder](SocketOptions::encoder) of your own can give any other text or binary format. With
+//! [`Sockets::with_encoder`], clients of several formats share a node and its rooms.
 //!
 //! # Slow clients
 //!

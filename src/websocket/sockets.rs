@@ -10,11 +10,12 @@ use axum::response::{IntoResponse, Response};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::admission::{Permit, Stage};
+use super::encoder::Encoder;
 use super::layer::Layer;
 use super::state::Close;
 use super::stream::{SharedStream, Stream};
 use super::task::{self, Handler};
-use super::{Client, HandlerError, SocketOptions, StopTimeout, Upgrade, probes};
+use super::{Client, Event, Frame, HandlerError, SocketOptions, StopTimeout, Upgrade, probes};
 use crate::access::Access;
 use crate::config::ConfigError;
 use crate::muster::Muster;
@@ -28,7 +29,10 @@ const MAX_STOP_STEP: Duration = Duration::from_millis(100);
 /// Create one at start-up, and clone it into axum's state. Like a clone of the [`Muster`], it keeps the scope running,
 /// and so does each client.
 #[derive(Clone)]
-pub struct Sockets(Arc<Layer>);
+pub struct Sockets {
+    layer: Arc<Layer>,
+    encoder: Arc<Encoder>,
+}
 
 impl Sockets {
     /// Creates the layer for this node. Its tasks run on the scope's runtime.
@@ -37,7 +41,18 @@ impl Sockets {
     /// Returns a [`ConfigError`] that names the first invalid option.
     pub fn new(muster: &Muster, options: SocketOptions) -> Result<Self, ConfigError> {
         options.validate()?;
-        Ok(Self(Layer::start(muster, options)))
+        let layer = Layer::start(muster, options);
+        Ok(Self { encoder: Encoder::new(layer.options.encode.clone(), &layer), layer })
+    }
+
+    /// Returns a handle whose clients get another format, in place of that of [`SocketOptions::encoder`]. Choose
+    /// between the handles for each client, such as by its route or its [subprotocol](Upgrade::choose_protocol).
+    ///
+    /// They share everything else: the limits, the rooms' subscriptions, the metrics and the stop. A node encodes each
+    /// message once for each format that has a recipient. Each call makes a new format, so call it at start-up.
+    #[must_use]
+    pub fn with_encoder(&self, encode: impl Fn(Event<'_>) -> Option<Frame> + Send + Sync + 'static) -> Self {
+        Self { layer: self.layer.clone(), encoder: Encoder::new(Arc::new(encode), &self.layer) }
     }
 
     /// Answers a request to open a WebSocket, and runs `handler` for the client in a task of its own.
@@ -59,14 +74,15 @@ impl Sockets {
     }
 
     fn accept_boxed(&self, upgrade: Upgrade, handler: Handler) -> Response {
-        let permit = match Permit::acquire_for(&upgrade, &self.0) {
+        let permit = match Permit::acquire_for(&upgrade, &self.layer) {
             Ok(permit) => permit,
             Err(refusal) => return refusal.into_response(),
         };
         let (response, upgraded) = upgrade.complete();
+        let encoder = self.encoder.clone();
         tokio::spawn(async move {
             if let Some(stream) = upgraded.await {
-                task::run(permit, stream, handler).await;
+                task::run(permit, encoder, stream, handler).await;
             }
         });
         response
@@ -83,7 +99,7 @@ impl Sockets {
         F: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
         let stream = Stream::Other(Box::pin(stream));
-        serve_boxed(self.0.clone(), stream, Box::new(|client| Box::pin(handler(client))))
+        serve_boxed(self.clone(), stream, Box::new(|client| Box::pin(handler(client))))
     }
 
     /// Returns a router with the [probes](crate::guide::operations#probes) `/live`, `/serving`, `/started` and
@@ -92,14 +108,14 @@ impl Sockets {
     /// A probe answers with status 200, or with 503 and its reasons. The routes need no authorization, so the reasons name
     /// no node, address or cache. [`Muster::health`] has them in full.
     pub fn probes<S: Clone + Send + Sync + 'static>(&self) -> Router<S> {
-        probes::router(self.0.clone())
+        probes::router(self.layer.clone())
     }
 
     /// Returns a router with `/metrics`, which serves [`Muster::prometheus_text`]. Merge it into your own.
     ///
     /// The metrics name nodes and caches. A request that `access` does not admit gets status 401.
     pub fn metrics<S: Clone + Send + Sync + 'static>(&self, access: Access) -> Router<S> {
-        probes::metrics_router(self.0.clone(), access)
+        probes::metrics_router(self.layer.clone(), access)
     }
 
     /// Makes `/serving` fail, while clients are still accepted.
@@ -107,7 +123,7 @@ impl Sockets {
     /// A load balancer sends new clients until it has noticed that. So behind one, call this on SIGTERM, and
     /// [`Sockets::stop`] a few seconds later.
     pub fn announce_stop(&self) {
-        self.0.admission.advance(Stage::Announced);
+        self.layer.admission.advance(Stage::Announced);
     }
 
     /// Refuses new clients, closes the others with code 1012, and waits for their handlers. Call it before
@@ -124,9 +140,9 @@ impl Sockets {
     /// # Cancel safety
     /// If the future is dropped, new clients stay refused, and some of the others stay connected. It can be called again.
     pub async fn stop(&self, timeout: Duration) -> Result<(), StopTimeout> {
-        let admission = &self.0.admission;
+        let admission = &self.layer.admission;
         admission.advance(Stage::Stopping);
-        let spread = self.0.options.spread.min(timeout / 2);
+        let spread = self.layer.options.spread.min(timeout / 2);
         let stopped = async {
             self.stop_clients(spread).await;
             admission.until_empty().await;
@@ -134,7 +150,7 @@ impl Sockets {
         if tokio::time::timeout(timeout, stopped).await.is_ok() {
             return Ok(());
         }
-        let now = self.0.now();
+        let now = self.layer.now();
         for connection in admission.connections() {
             connection.update(|state, _| state.abort(Close::stopping(), now));
         }
@@ -145,14 +161,14 @@ impl Sockets {
     }
 
     async fn stop_clients(&self, spread: Duration) {
-        let connections = self.0.admission.connections();
+        let connections = self.layer.admission.connections();
         let step = MAX_STOP_STEP.min(spread / u32::try_from(connections.len()).unwrap_or(u32::MAX).max(1));
         let mut due = tokio::time::Instant::now();
         for connection in connections {
             if due > tokio::time::Instant::now() {
                 tokio::time::sleep_until(due).await;
             }
-            let now = self.0.now();
+            let now = self.layer.now();
             connection.update(|state, _| state.stop(now));
             due += step;
             coop::spend().await;
@@ -160,9 +176,9 @@ impl Sockets {
     }
 }
 
-async fn serve_boxed(layer: Arc<Layer>, stream: Stream, handler: Handler) {
-    match Permit::acquire(&layer) {
-        Ok(permit) => task::run(permit, stream, handler).await,
+async fn serve_boxed(sockets: Sockets, stream: Stream, handler: Handler) {
+    match Permit::acquire(&sockets.layer) {
+        Ok(permit) => task::run(permit, sockets.encoder, stream, handler).await,
         Err(refusal) => {
             // One attempt is enough, because nothing else has been written to the stream.
             let frame = Close::refused(refusal.to_string()).encode();
@@ -178,8 +194,8 @@ async fn serve_boxed(layer: Arc<Layer>, stream: Stream, handler: Handler) {
 impl fmt::Debug for Sockets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Sockets")
-            .field("node", self.0.muster.peer())
-            .field("options", &self.0.options)
+            .field("node", self.layer.muster.peer())
+            .field("options", &self.layer.options)
             .finish()
     }
 }

@@ -13,6 +13,7 @@ use tokio::time::{Sleep, sleep_until, timeout};
 
 use super::admission::Permit;
 use super::connection::{Connection, State};
+use super::encoder::Encoder;
 use super::error::INTERNAL_ERROR;
 use super::parting::Parting;
 use super::state::{Close, Limits};
@@ -29,8 +30,8 @@ pub(super) type HandlerFuture = Pin<Box<dyn Future<Output = Result<(), HandlerEr
 pub(super) type Handler = Box<dyn FnOnce(Client) -> HandlerFuture + Send>;
 
 /// Serves one client until both its connection and its handler have ended.
-pub(super) async fn run(mut permit: Permit, stream: Stream, handler: Handler) {
-    let connection = Connection::new(permit.layer().clone(), stream);
+pub(super) async fn run(mut permit: Permit, encoder: Arc<Encoder>, stream: Stream, handler: Handler) {
+    let connection = Connection::new(permit.layer().clone(), encoder, stream);
     let mut reader = Some(Reader { connection: connection.clone() });
     permit.register(&connection);
     connection.send_heartbeat();

@@ -1,5 +1,9 @@
 //! The default format, and formats of the application's own.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use muster_router::history::Start;
 use muster_router::websocket::{ClientError, Event, Frame, SocketOptions, json};
 use muster_router::{BroadcastError, BroadcastId, Message};
 use serde_json::json;
@@ -62,4 +66,51 @@ async fn an_encoder_can_give_binary_frames_or_nothing() {
         }
         assert_eq!(frame, (BINARY, vec![0xff; len]));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_of_two_formats_share_a_room_and_a_stop_and_each_event_is_encoded_once_for_each() {
+    let counts = [(); 2].map(|()| Arc::new(AtomicUsize::new(0)));
+    let counting = |format: usize, encode: fn(Event<'_>) -> Option<Frame>| {
+        let count = counts[format].clone();
+        move |event: Event<'_>| {
+            count.fetch_add(1, Ordering::Relaxed);
+            encode(event)
+        }
+    };
+    let take_counts = || counts.each_ref().map(|count| count.swap(0, Ordering::Relaxed));
+    let options = SocketOptions::default().ping_interval(secs(3600)).encoder(counting(0, json::encode));
+    let (node, quoting) = lone_node(options).await;
+    let embedding = quoting.with_encoder(counting(1, json::embed));
+    let history = node.history("messages").await.unwrap();
+    let mut clients = Vec::new();
+    for (sockets, field) in [(&quoting, "text"), (&embedding, "data")].repeat(2) {
+        let (mut peer, client) = Peer::joined(sockets, LARGE_BUFFER, &["r"]).await;
+        client.follow(&history, "r", Start::Now).await.unwrap();
+        client.watch("r").await.unwrap();
+        assert_eq!(peer.events().await.len(), 2);
+        clients.push((peer, client, field));
+    }
+
+    take_counts();
+    node.broadcast("r", "1").await.unwrap();
+    history.publish("r", "2").await.unwrap();
+    let _tracked = node.track("r", "bob", "3").await.unwrap();
+    for (peer, _, field) in &mut clients {
+        let events = peer.events().await;
+        let payloads = [&events[0], &events[1], &events[2]["joined"][0]].map(|event| event[*field].clone());
+        assert_eq!(json!(payloads), if *field == "text" { json!(["1", "2", "3"]) } else { json!([1, 2, 3]) });
+    }
+    assert_eq!(take_counts(), [3, 3]);
+
+    for (_, client, _) in clients.iter().filter(|(_, _, field)| *field == "text") {
+        client.leave("r");
+    }
+    tokio::time::sleep(secs(1)).await;
+    history.publish("r", "4").await.unwrap();
+    assert_eq!(clients[1].0.event().await["data"], 4);
+    assert_eq!(take_counts(), [0, 1]);
+
+    tokio::spawn(async move { quoting.stop(secs(10)).await });
+    assert_eq!(clients[1].0.close_code().await, 1012);
 }

@@ -1,6 +1,5 @@
 //! The clients on this node that watch one room, and the frame that each gets in a batch.
 
-use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -9,7 +8,7 @@ use super::roster::Roster;
 use crate::types::Group;
 use crate::websocket::Event;
 use crate::websocket::connection::Connection;
-use crate::websocket::encoder::Encoder;
+use crate::websocket::encoder::PerFormat;
 use crate::websocket::state::{Account, Encoding};
 
 /// How a client's list or count relates to the last batch.
@@ -44,17 +43,15 @@ impl Audience {
         self.viewers.remove(&number);
     }
 
-    /// Sends a batch. Each frame is encoded at most once. Returns `false` if no client was due a frame.
-    pub(super) fn send_batch(&mut self, roster: &mut Roster, group: &Group, encoder: &Encoder) -> bool {
+    /// Sends a batch. Each frame is encoded at most once in each format. Returns `false` if no client was due one.
+    pub(super) fn send_batch(&mut self, roster: &mut Roster, group: &Group) -> bool {
         let diff = roster.take_diff();
         let has_list_changed = !diff.joined.is_empty() || !diff.left.is_empty();
         let (keys, entries) = roster.count();
         let has_count_changed = std::mem::replace(&mut self.last_count, (keys, entries)) != (keys, entries);
-        let changes = LazyCell::new(|| {
-            encoder.event(Event::PresenceDiff { group, joined: &diff.joined, left: &diff.left })
-        });
-        let snapshot = LazyCell::new(|| encoder.event(Event::Presence { group, entries: &roster.entries() }));
-        let count = LazyCell::new(|| encoder.event(Event::PresenceCount { group, keys, entries }));
+        let mut changes = PerFormat::default();
+        let mut snapshot = PerFormat::default();
+        let mut count = PerFormat::default();
 
         let mut was_any_due = false;
         for (number, viewer) in &mut self.viewers {
@@ -74,10 +71,17 @@ impl Audience {
                 viewer.standing = Standing::Behind;
                 continue;
             }
-            let encoding: &Encoding = match viewer.detail {
-                Detail::List if needs_snapshot => &snapshot,
-                Detail::List => &changes,
-                Detail::Count => &count,
+            let encoder = &viewer.connection.encoder;
+            let encoding = match viewer.detail {
+                Detail::List if needs_snapshot => snapshot.get_or_encode(encoder, |encoder| {
+                    encoder.event(Event::Presence { group, entries: &roster.entries() })
+                }),
+                Detail::List => changes.get_or_encode(encoder, |encoder| {
+                    encoder.event(Event::PresenceDiff { group, joined: &diff.joined, left: &diff.left })
+                }),
+                Detail::Count => count.get_or_encode(encoder, |encoder| {
+                    encoder.event(Event::PresenceCount { group, keys, entries })
+                }),
             };
             viewer.connection.update(|state, _| {
                 if super::is_watching(state, group, *number) {

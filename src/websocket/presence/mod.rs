@@ -18,7 +18,6 @@ use super::ClientError;
 use super::connection::{Connection, State};
 use super::guards::Guards;
 use super::hubs::{Hub, Hubs};
-use super::layer::Layer;
 use super::room_budget::Charge;
 use crate::presence::{MAX_KEY_LEN, MAX_META_LEN, PresenceError, Tracked, WatchOptions, Watcher};
 use crate::runtime::sync::Mutex;
@@ -173,9 +172,7 @@ impl NewViewer {
         // Starting a watcher also brings the room's earlier one up to date. This one is dropped if there is one.
         let options = WatchOptions::default().leave_delay(layer.options.leave_delay);
         let watcher = layer.muster.presence(group.clone()).watch_with(options).await?;
-        let hub = layer
-            .rosters
-            .get_or_start(group.clone(), |requests| layer.spawn(run(requests, layer.clone(), watcher)));
+        let hub = layer.rosters.get_or_start(group.clone(), |requests| layer.spawn(run(requests, watcher)));
         if charge.is_some() {
             hub.charge_once(&layer.room_budget, ROSTER_BYTES)?;
         }
@@ -197,7 +194,7 @@ fn is_watching(state: &State, group: &Group, number: u64) -> bool {
 }
 
 /// The task of a watched room. If its watcher ends, so has the scope, which closes all clients.
-async fn run(requests: Arc<Requests>, layer: Arc<Layer>, mut watcher: Watcher) {
+async fn run(requests: Arc<Requests>, mut watcher: Watcher) {
     let mut roster = Roster::default();
     let mut audience = Audience::default();
     loop {
@@ -212,7 +209,7 @@ async fn run(requests: Arc<Requests>, layer: Arc<Layer>, mut watcher: Watcher) {
         for event in std::iter::from_fn(|| watcher.try_recv()).take(MAX_BATCH_EVENTS) {
             roster.apply(event);
         }
-        if audience.send_batch(&mut roster, watcher.group(), &layer.encoder) {
+        if audience.send_batch(&mut roster, watcher.group()) {
             tokio::time::sleep(BATCH_INTERVAL).await;
             continue;
         }
