@@ -13,8 +13,8 @@ use axum::routing::{any, get};
 use axum::{Router, http::StatusCode, serve::ListenerExt};
 use muster_router::cache::{CacheConfig, KeyValue};
 use muster_router::history::{History, Start};
-use muster_router::websocket::{Action, BROWSER_MODULE, Client, Incoming, Refusal, Request};
-use muster_router::websocket::{HandlerError as Error, SocketOptions, Sockets, Upgrade, json};
+use muster_router::websocket::{Action, BROWSER_MODULE, ClientHandle, Incoming, Refusal, Reply, Request};
+use muster_router::websocket::{HandlerError as Error, Room, SocketOptions, Sockets, Upgrade, json};
 use muster_router::{Access, Muster, transport::tcp::TcpTransport};
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -24,6 +24,7 @@ const MAX_NAME_BYTES: usize = 128;
 
 #[derive(Clone)]
 struct App {
+    auth: Auth,
     muster: Muster,
     sockets: Sockets,
     history: History,
@@ -39,6 +40,8 @@ enum Command {
     Typing,
     Kick(String),
 }
+
+type Input = Incoming<Request<Command>>;
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
@@ -62,12 +65,13 @@ async fn serve(listener: TcpListener, muster: &Muster, auth: Auth) -> Result<(),
     let sockets = Sockets::new(muster, options)?;
     let history = muster.history("messages").await?;
     let bans = muster.cache(CacheConfig::new("chat").max_memory(Some(8 << 20))).await?.keyvalue("bans")?;
+    let app = App { auth: auth.clone(), muster: muster.clone(), sockets: sockets.clone(), history, bans };
     let mut routes = Router::new()
         .route("/", get(Html(include_str!("index.html"))))
         .route("/muster.js", get(([("content-type", "text/javascript")], BROWSER_MODULE)))
         .route("/socket/{user}", any(connect))
         .merge(sockets.probes())
-        .with_state(App { muster: muster.clone(), sockets: sockets.clone(), history, bans });
+        .with_state(app);
     if auth.is_loopback_only() {
         routes = routes.merge(sockets.metrics(Access::unauthenticated()));
     }
@@ -102,36 +106,29 @@ async fn connect(
         return (StatusCode::FORBIDDEN, "you may not use this name\n").into_response();
     }
     app.sockets.clone().accept(upgrade, async move |mut client| {
+        client.set_expiry(caller.remaining());
         // A kick finds all connections of a user through this group.
         client.join(format!("user:{user}")).await?;
-        while let Some(incoming) = client.recv_json::<Request<Command>>().await {
-            // The other item is the notice of a kick, which the layer has carried out already.
-            let Incoming::Message(request) = incoming else { continue };
-            let result = handle(&app, &client, &user, &request).await;
-            client.reply(&request.key, result).await;
-        }
+        client.handle_requests(|client, incoming| handle(&app, client, &user, incoming)).await;
         Ok(())
     })
 }
 
 /// Handles one request. `room:NAME` is open to all. Anyone can write to `user:NAME`, but only that user can read it.
-async fn handle(app: &App, client: &Client, user: &str, request: &Request<Command>) -> Result<(), Error> {
-    let Request { room, key, .. } = request;
-    let start = request.position.map_or(Start::Last(50), Start::After);
+async fn handle(app: &App, client: ClientHandle, user: &str, incoming: Input) -> Result<Reply, Error> {
+    if let Incoming::Refresh(refresh) = &incoming {
+        client.set_expiry(app.auth.renew(user, &refresh.token).map_err(Refusal::new)?);
+    }
+    let Incoming::Message(Request { room, key, position, action, .. }) = &incoming else {
+        return Ok(Reply::default());
+    };
     let is_direct = room.starts_with("user:");
     let name = room.split_once(':').map_or("", |(_, name)| name);
-    match &request.action {
-        _ if name.len() > MAX_NAME_BYTES => return Err(Refusal::new("the room's name is too long").into()),
-        Action::Send(Command::Kick(target)) if target.len() > MAX_NAME_BYTES => {
-            return Err(Refusal::new("the user's name is too long").into());
-        }
-        Action::Join if *room == format!("user:{user}") => client.follow(&app.history, room, start).await?,
-        Action::Join if room.starts_with("room:") => {
-            check_ban(app, room, user).await?;
-            if let Err(error) = enter(app, client, user, room, start).await {
-                client.leave(room);
-                return Err(error);
-            }
+    let fits = |name: &str| name.len() <= MAX_NAME_BYTES;
+    match action {
+        _ if !fits(name) => return Err(Refusal::new("the room's name is too long").into()),
+        Action::Join if room.starts_with("room:") || (is_direct && name == user) => {
+            return enter(app, client, user, room, position.map_or(Start::Last(50), Start::After)).await;
         }
         // A client that left its user's group could not be kicked.
         Action::Leave if !is_direct => drop(client.leave(room)),
@@ -143,31 +140,25 @@ async fn handle(app: &App, client: &Client, user: &str, request: &Request<Comman
             client.broadcast_to_others(room, json!({ "typing": user }).to_string()).await?;
         }
         // AUTHORIZATION: here, anyone in a room can kick. Check that the user is a moderator.
-        Action::Send(Command::Kick(target)) if !is_direct && client.is_in(room) => {
-            app.bans.put(&(room.clone(), target.clone()), &user.to_owned()).await?;
-            let removal = app.muster.remove_members(format!("user:{target}"), room).await?;
-            if !removal.missing.is_empty() {
-                return Err(Refusal::new("some servers have not answered; kick again later").into());
+        Action::Send(Command::Kick(other)) if !is_direct && client.is_in(room) && fits(other) => {
+            app.bans.put(&(room.clone(), other.clone()), &user.to_owned()).await?;
+            if !app.muster.remove_members(format!("user:{other}"), room).await?.missing.is_empty() {
+                return Err(Refusal::new("some servers have not answered").temporary().into());
             }
         }
         _ => return Err(Refusal::new("you may not do that in this room").into()),
     }
-    Ok(())
+    Ok(Reply::default())
 }
 
-async fn enter(app: &App, client: &Client, user: &str, room: &str, start: Start) -> Result<(), Error> {
-    client.join(room).await?; // Who is typing.
-    // Again, because a kick just before the join has found nobody to remove.
-    check_ban(app, room, user).await?;
-    client.follow(&app.history, room, start).await?; // The messages, in one order.
-    client.track(room, user, "").await?; // Online until this client is gone.
-    client.watch(room).await?; // Who else is online.
-    Ok(())
-}
-
-async fn check_ban(app: &App, room: &str, user: &str) -> Result<(), Error> {
-    match app.bans.get(&(room.to_owned(), user.to_owned())).await? {
-        Some(kicker) => Err(Refusal::new(format!("{kicker} has banned you from this room")).into()),
-        None => Ok(()),
+async fn enter(app: &App, client: ClientHandle, user: &str, name: &str, from: Start) -> Result<Reply, Error> {
+    let mut room = Room::new(name).follow(&app.history, from); // The messages, in one order.
+    if name.starts_with("room:") {
+        room = room.join().track(user, "").watch(); // Who is typing, and who is online.
     }
+    let check_ban = async {
+        let Some(kicker) = app.bans.get(&(name.to_owned(), user.to_owned())).await? else { return Ok(()) };
+        Err(Refusal::new(format!("{kicker} has banned you from this room")).with_code("banned").into())
+    };
+    Ok(client.enter([room], check_ban).await?.into())
 }

@@ -79,6 +79,15 @@ impl Auth {
             Self::Loopback | Self::Anonymous => Ok(Caller(None)),
         }
     }
+
+    /// Checks the new token of a connected `user`. Returns the time until it expires, or a text for the client.
+    pub(crate) fn renew(&self, user: &str, token: &str) -> Result<Option<Duration>, String> {
+        let caller = self.identify(Some(token)).map_err(|denied| denied.to_string())?;
+        if !caller.may_act_as(user) {
+            return Err("the token is for another user".into());
+        }
+        Ok(caller.remaining())
+    }
 }
 
 /// Other machines can reach loopback through a proxy, and so can a web page whose DNS name points there.
@@ -113,6 +122,11 @@ impl Caller {
     /// Returns the user's name, if a token proves it.
     pub(crate) fn user(&self) -> Option<&str> {
         self.0.as_ref().map(|claims| claims.sub.as_str())
+    }
+
+    /// Returns the time until the caller's token expires, if there is one.
+    pub(crate) fn remaining(&self) -> Option<Duration> {
+        self.0.as_ref().map(Claims::remaining)
     }
 
     /// True unless the caller's token is for another user.

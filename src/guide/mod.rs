@@ -359,6 +359,7 @@ pub mod rooms {
     //! [actors]: crate::guide::actors
     //! [cache]: crate::guide::cache
     //! [concepts]: crate::guide::concepts
+    //! [errors]: crate::guide::format#errors
     //! [exceptions]: crate::guide::failures#the-two-exceptions-to-the-guarantee
     //! [failures]: crate::guide::failures
     //! [format]: crate::guide::format

@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 use std::net::TcpStream;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine};
+use hmac::{Hmac, KeyInit, Mac};
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{self, Message, WebSocket};
 
@@ -172,6 +174,40 @@ fn three_users_chat_through_a_crash_a_kick_and_a_stop() {
     assert!(nodes[1].wait().unwrap().success());
 }
 
+fn start_alone(command: &mut Command, http: &str) -> Process {
+    let node = Process::spawn("a", command.env("HTTP", http).env("MESH", "127.0.0.1:0")).unwrap();
+    let deadline = Instant::now() + WATCHDOG;
+    while !exchange(http, "GET /started HTTP/1.0").unwrap_or_default().contains("200 OK") {
+        assert!(Instant::now() < deadline, "{http} has not started");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    node
+}
+
+#[test]
+fn only_a_valid_token_of_the_same_user_changes_the_expiry() {
+    const SECRET: &str = "a secret of this test, with 32 bytes or more";
+    let token = |user: &str, secs: u64| {
+        let exp = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + secs;
+        let parts = [json!({ "alg": "HS256" }), json!({ "sub": user, "exp": exp })];
+        let message = parts.map(|part| BASE64.encode(part.to_string())).join(".");
+        let mac = Hmac::<sha2::Sha256>::new_from_slice(SECRET.as_bytes()).unwrap().chain_update(&message);
+        format!("{message}.{}", BASE64.encode(mac.finalize().into_bytes()))
+    };
+    let _permit = RunPermit::exclusive();
+    let file = concat!(env!("CARGO_TARGET_TMPDIR"), "/rooms-token-secret");
+    std::fs::write(file, SECRET).unwrap();
+    let http = format!("127.0.9.1:{}", free_port());
+    let _node = start_alone(Command::new(example("rooms")).env("TOKEN_SECRET_FILE", file), &http);
+
+    let mut ada = User::connect(&http, &format!("ada?token={}", token("ada", 3600)));
+    let mut refresh = |token: String| ada.ask(json!({ "type": "refresh", "key": "1", "token": token }));
+    assert_eq!(refresh(token("bob", 3600)), "error");
+    assert_eq!(refresh(token("ada", 3600) + "x"), "error");
+    assert_eq!(refresh(token("ada", 5)), "ok");
+    assert_eq!(ada.next_other(), json!({ "close": 1013 }));
+}
+
 #[test]
 fn names_and_the_cache_of_bans_are_limited() {
     const MAX_NAME_BYTES: usize = 128;
@@ -181,14 +217,8 @@ fn names_and_the_cache_of_bans_are_limited() {
     const KICKS: usize = 600;
     let _permit = RunPermit::exclusive();
     let http = format!("127.0.9.1:{}", free_port());
-    let mut command = Command::new(example("rooms"));
-    let _node = Process::spawn("a", command.env("HTTP", &http).env("MESH", "127.0.0.1:0")).unwrap();
+    let _node = start_alone(&mut Command::new(example("rooms")), &http);
     let get = |path| exchange(&http, &format!("GET {path} HTTP/1.0")).unwrap_or_default();
-    let deadline = Instant::now() + WATCHDOG;
-    while !get("/started").contains("200 OK") {
-        assert!(Instant::now() < deadline, "{http} has not started");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 
     let too_long = "x".repeat(MAX_NAME_BYTES + 1);
     let mut ada = User::connect(&http, "ada");
