@@ -447,7 +447,7 @@ impl Inbound {
     }
 
     /// Returns `true` if the scope's `min_nodes` is 1, so that it need not wait for peers.
-    #[cfg(feature = "tcp")]
+    #[cfg(feature = "tcp-no-provider")]
     pub(crate) fn may_start_alone(&self) -> bool {
         self.min_nodes == Some(1)
     }
