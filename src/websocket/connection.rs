@@ -158,6 +158,7 @@ impl Connection {
     }
 
     /// Waits until a producer may add a frame to `account`.
+    #[cfg(feature = "history")]
     pub(super) async fn until_space(&self, account: Account) -> Result<(), ClientError> {
         let attempt = |state: &mut State, limits: Limits<'_>| match state.has_space(account, limits) {
             Ok(true) => Some(Ok(())),
