@@ -66,7 +66,7 @@ impl Shared {
             #[cfg(any(feature = "websocket", feature = "http-api"))]
             keys: Mutex::new(KeyBudget::new(&config, random_seed())),
             #[cfg(feature = "websocket")]
-            senders_groups: Mutex::new(GroupQuota::new(config.max_age, random_seed())),
+            senders_groups: Mutex::new(GroupQuota::new(config.max_memory, config.max_age, random_seed())),
             fetches: (0..cache.config().partitions).map(|_| Semaphore::new(FETCHES_PER_PARTITION)).collect(),
             driver,
             cache,

@@ -55,7 +55,7 @@ enum Kind {
     /// Sends a large message to each of 5,000 users.
     Sender,
     HttpSender,
-    /// Sends two messages to each of 75,000 users, so that their groups are smaller than the chat's.
+    /// Sends two messages to each of 150,000 users, so that their groups are smaller than the chat's.
     SmallGroupsSender,
     /// Sends 70,000 tiny messages with long keys and room names.
     KeyFlooder,
@@ -219,11 +219,15 @@ impl Kind {
         }
     }
 
-    /// Publishes the messages that this kind reads.
+    /// Publishes the messages that this kind reads, or that it must not push out.
     async fn prepare(self, server: &Server) {
         let (rooms, messages) = match self {
             Self::Resumer => (server.scaled(1000), 3),
             Self::HttpReader => (1, 120),
+            Self::SmallGroupsSender => {
+                server.history.publish("inbox", vec![0; 2000]).await.unwrap();
+                return;
+            }
             _ => return,
         };
         let large = Bytes::from(vec![b'x'; LARGE]);
@@ -284,11 +288,12 @@ impl Kind {
                 assert!(calls.buffered(32).all(async |status| status == 200).await);
             }
             Self::SmallGroupsSender => {
-                for room in (0..server.scaled(75_000)).map(room) {
+                for room in (0..server.scaled(150_000)).map(room) {
                     for key in ["1", "2"] {
                         greedy.send("say", &room, key, &large[..1500]).await;
                     }
                 }
+                assert_eq!(server.history.read("inbox", Start::Last(1), 1).await.unwrap().messages.len(), 1);
             }
             Self::KeyFlooder => {
                 for number in 0..server.scaled(70_000) {
