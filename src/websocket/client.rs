@@ -238,8 +238,11 @@ impl ClientHandle {
         greeting: impl Into<Frame>,
     ) -> Result<(), ClientError> {
         let rooms = Vec::from_iter(groups.into_iter().map(|group| Room::new(group).join()));
-        let entrance = Entrance::prepare::<ClientError>(&self.0, rooms, async { Ok(()) });
-        Box::pin(entrance).await?.greet(greeting).await
+        let greeting = greeting.into();
+        let entered = async move {
+            Entrance::prepare::<ClientError>(&self.0, rooms, async { Ok(()) }).await?.greet(greeting).await
+        };
+        Box::pin(entered).await
     }
 
     /// Joins `group` for the latest value of each key, such as prices or cursors.
@@ -418,8 +421,11 @@ impl ClientHandle {
     ) -> Result<(), ClientError> {
         let group = self.check_sender(group.into())?;
         let sender = self.id().number.to_le_bytes();
-        coop::spend_on_error(history.admit_sender(&sender, &group)).await?;
-        let published = Box::pin(history.publish(group, payload)).await;
+        let published = Box::pin(async move {
+            coop::spend_on_error(history.admit_sender(&sender, &group)).await?;
+            history.publish(group, payload).await
+        })
+        .await;
         if published.as_ref().is_err_and(|error| error.applied() != crate::cache::Applied::No) {
             self.0.has_unkeyed_publish.store(true, Ordering::Relaxed);
         }
@@ -452,8 +458,11 @@ impl ClientHandle {
             let max = crate::history::MAX_KEY_LEN.saturating_sub(sender.len() + 1);
             return Err(HistoryError::KeyLength { given: key.len(), max }.into());
         }
-        coop::spend_on_error(history.admit_sender(sender.as_bytes(), &group)).await?;
-        Box::pin(history.publish_as(sender.as_bytes(), group, &scoped_key, payload.into())).await?;
+        let published = Box::pin(async move {
+            coop::spend_on_error(history.admit_sender(sender.as_bytes(), &group)).await?;
+            history.publish_as(sender.as_bytes(), group, &scoped_key, payload.into()).await
+        });
+        published.await?;
         Ok(())
     }
 

@@ -143,17 +143,18 @@ impl Connection {
         loop {
             // Created before the attempt, so that it sees every later change.
             let changed = pin!(self.changed.notified());
-            let result = self.update(|state, limits| {
+            let attempt_or_wait = |state: &mut State, limits: Limits<'_>| {
                 let result = attempt(state, limits);
                 if result.is_none() {
                     state.add_waiter();
                 }
                 result
-            });
-            match result {
-                Some(result) => return result,
-                None => changed.await,
+            };
+            // A variable for the result would take space in each handler's future.
+            if let Some(result) = self.update(attempt_or_wait) {
+                return result;
             }
+            changed.await;
         }
     }
 

@@ -13,11 +13,11 @@ pub(super) struct Joined {
 pub(super) struct Guards {
     pub(super) membership: Option<Joined>,
     #[cfg(feature = "history")]
-    pub(super) following: Option<super::history::Following>,
+    pub(super) following: Option<Box<super::history::Following>>,
     #[cfg(feature = "presence")]
     pub(super) tracked: Option<std::sync::Arc<super::presence::OwnEntry>>,
     #[cfg(feature = "presence")]
-    pub(super) watching: Option<super::presence::Watching>,
+    pub(super) watching: Option<Box<super::presence::Watching>>,
 }
 
 impl Guards {

@@ -129,7 +129,7 @@ fn close_refused(connection: &Connection) -> ClientError {
 /// A follower that has subscribed, and sends nothing until it is committed and finished.
 pub(super) struct NewFollower {
     /// After the commit, the guard that it has replaced.
-    guard: Option<Following>,
+    guard: Option<Box<Following>>,
     history: History,
     first: Encoding,
     subscription: Box<HistorySubscription>,
@@ -166,7 +166,8 @@ impl NewFollower {
         };
         let (begin, begun) = oneshot::channel();
         let task = layer.spawn(task.run(begun));
-        let guard = Some(Following { number, history: history.clone(), _task: task, _charge: charge });
+        let guard =
+            Some(Box::new(Following { number, history: history.clone(), _task: task, _charge: charge }));
         Ok(Self { guard, history: history.clone(), first, subscription, begin })
     }
 

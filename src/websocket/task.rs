@@ -30,8 +30,18 @@ pub(super) type HandlerFuture = Pin<Box<dyn Future<Output = Result<(), HandlerEr
 pub(super) type Handler = Box<dyn FnOnce(Client) -> HandlerFuture + Send>;
 
 /// Serves one client until both its connection and its handler have ended.
-pub(super) async fn run(mut permit: Permit, encoder: Arc<Encoder>, stream: Stream, handler: Handler) {
+pub(super) fn run(
+    permit: Permit,
+    encoder: Arc<Encoder>,
+    stream: Stream,
+    handler: Handler,
+) -> impl Future<Output = ()> {
+    // An async function would keep space for the stream in each client's task.
     let connection = Connection::new(permit.layer().clone(), encoder, stream);
+    serve(permit, connection, handler)
+}
+
+async fn serve(mut permit: Permit, connection: Arc<Connection>, handler: Handler) {
     let mut reader = Some(Reader { connection: connection.clone() });
     permit.register(&connection);
     connection.send_heartbeat();

@@ -156,7 +156,7 @@ impl OwnEntry {
 /// A viewer whose room has its task, and that joins the audience when it is committed.
 pub(super) struct NewViewer {
     /// After the commit, the guard that it has replaced.
-    guard: Option<Watching>,
+    guard: Option<Box<Watching>>,
     detail: Detail,
 }
 
@@ -177,7 +177,7 @@ impl NewViewer {
             hub.charge_once(&layer.room_budget, ROSTER_BYTES)?;
         }
         let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
-        Ok(Self { guard: Some(Watching { number, hub, _charge: charge }), detail })
+        Ok(Self { guard: Some(Box::new(Watching { number, hub, _charge: charge })), detail })
     }
 
     /// Runs under the client's lock, so that the guard's drop cannot come first.
