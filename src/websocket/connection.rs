@@ -15,9 +15,9 @@ use super::encoder::Encoder;
 use super::error::INTERNAL_ERROR;
 use super::guards::Guards;
 use super::layer::Layer;
-use super::state::{Account, Batch, ClientState, Close, Encoding, Limits, Listed, Taken, Taking, Turn};
+use super::state::{Batch, ClientState, Close, Encoding, Limits, Listed, Taken, Taking, Turn};
 use super::stream::{SharedStream, Stream};
-use super::{ClientError, Event, HandlerError, Refusal};
+use super::{Event, HandlerError, Refusal};
 use crate::delivery::{Gap, GapCause, Message, Offer};
 use crate::driver::member::SocketMember;
 use crate::driver::random_seed;
@@ -160,7 +160,7 @@ impl Connection {
 
     /// Waits until a producer may add a frame to `account`.
     #[cfg(feature = "history")]
-    pub(super) async fn until_space(&self, account: Account) -> Result<(), ClientError> {
+    pub(super) async fn until_space(&self, account: super::state::Account) -> Result<(), super::ClientError> {
         let attempt = |state: &mut State, limits: Limits<'_>| match state.has_space(account, limits) {
             Ok(true) => Some(Ok(())),
             Ok(false) => None,
