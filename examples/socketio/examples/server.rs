@@ -182,8 +182,14 @@ fn register(socket: &Socket, cluster: Cluster) {
         let cluster = cluster.clone();
         socket.on(name, async move |io: Io, socket: Socket, TryData(command), ack: Ack| {
             let result = async { run(name, command?, &io, &socket, &cluster).await }.await;
-            let reply =
-                result.map_or_else(|error| json!({ "error": error.to_string() }), |ok| json!({ "ok": ok }));
+            let reply = match result {
+                Ok(ok) => json!({ "ok": ok }),
+                Err(error) => {
+                    // The error can name nodes, so only the log gets it.
+                    eprintln!("{name}: {:?}", error.to_string());
+                    json!({ "error": "the command has failed" })
+                }
+            };
             let _gone_or_told = ack.send(&cluster, &reply);
         });
     }
