@@ -7,54 +7,63 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
+use either::Either::{Left, Right};
+
+use self::Entries::{Few, Many};
 use super::vec_map::search_by;
 
 /// The most entries in the vector. A tree becomes a vector again at half of that.
 const MAX_FEW: usize = 16;
 
-/// Invariant: one of the two is empty.
 #[derive(Debug)]
-pub(crate) struct SmallMap<K, V> {
-    few: Vec<(K, V)>,
-    many: BTreeMap<K, V>,
+pub(crate) struct SmallMap<K, V>(Entries<K, V>);
+
+#[derive(Debug)]
+enum Entries<K, V> {
+    Few(Vec<(K, V)>),
+    #[allow(clippy::box_collection, reason = "the map is then as small as its vector")]
+    Many(Box<BTreeMap<K, V>>),
 }
 
 impl<K, V> Default for SmallMap<K, V> {
     fn default() -> Self {
-        Self { few: Vec::new(), many: BTreeMap::new() }
+        Self(Few(Vec::new()))
     }
+}
+
+fn search<K: Borrow<Q>, Q: Ord + ?Sized, V>(few: &[(K, V)], key: &Q) -> Result<usize, usize> {
+    search_by(few, |(other, _)| other.borrow().cmp(key))
 }
 
 impl<K: Ord, V> SmallMap<K, V> {
     pub(crate) fn len(&self) -> usize {
-        self.few.len() + self.many.len()
+        match &self.0 {
+            Few(few) => few.len(),
+            Many(many) => many.len(),
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    fn search<Q: Ord + ?Sized>(&self, key: &Q) -> Result<usize, usize>
-    where
-        K: Borrow<Q>,
-    {
-        search_by(&self.few, |(other, _)| other.borrow().cmp(key))
-    }
-
     pub(crate) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
     {
-        self.search(key).map_or_else(|_| self.many.get(key), |index| Some(&self.few[index].1))
+        match &self.0 {
+            Few(few) => search(few, key).ok().map(|index| &few[index].1),
+            Many(many) => many.get(key),
+        }
     }
 
     pub(crate) fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
     {
-        match self.search(key) {
-            Ok(index) => Some(&mut self.few[index].1),
-            Err(_) => self.many.get_mut(key),
+        match &mut self.0 {
+            Few(few) => search(few, key).ok().map(|index| &mut few[index].1),
+            Many(many) => many.get_mut(key),
         }
     }
 
@@ -66,19 +75,20 @@ impl<K: Ord, V> SmallMap<K, V> {
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) {
-        match self.search(&key) {
-            Ok(index) => self.few[index].1 = value,
-            Err(index) if self.many.is_empty() && self.few.len() < MAX_FEW => {
-                if self.few.len() == self.few.capacity() {
-                    // A vector's own first allocation has four slots.
-                    self.few.reserve_exact(self.few.len().max(1));
+        let few = match &mut self.0 {
+            Few(few) => few,
+            Many(many) => return drop(many.insert(key, value)),
+        };
+        match search(few, &key) {
+            Ok(index) => few[index].1 = value,
+            Err(index) if few.len() < MAX_FEW => {
+                if few.len() == few.capacity() {
+                    // A vector would begin with four slots, and double them.
+                    few.reserve_exact((few.len() / 2).clamp(1, MAX_FEW - few.len()));
                 }
-                self.few.insert(index, (key, value));
+                few.insert(index, (key, value));
             }
-            Err(_) => {
-                self.many.extend(std::mem::take(&mut self.few));
-                self.many.insert(key, value);
-            }
+            Err(_) => self.0 = Many(Box::new(few.drain(..).chain([(key, value)]).collect())),
         }
     }
 
@@ -86,32 +96,43 @@ impl<K: Ord, V> SmallMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let value = match self.search(key) {
-            Ok(index) => self.few.remove(index).1,
-            Err(_) => self.many.remove(key)?,
+        let value = match &mut self.0 {
+            Few(few) => few.remove(search(few, key).ok()?).1,
+            Many(many) => many.remove(key)?,
         };
         self.shrink();
         Some(value)
     }
 
     pub(crate) fn pop_first(&mut self) -> Option<(K, V)> {
-        let first = if self.few.is_empty() { self.many.pop_first()? } else { self.few.remove(0) };
+        let first = match &mut self.0 {
+            Few(few) => (!few.is_empty()).then(|| few.remove(0)),
+            Many(many) => many.pop_first(),
+        };
         self.shrink();
-        Some(first)
+        first
     }
 
     fn shrink(&mut self) {
-        if (1..=MAX_FEW / 2).contains(&self.many.len()) {
-            self.few = std::mem::take(&mut self.many).into_iter().collect();
+        if let Many(many) = &mut self.0
+            && many.len() <= MAX_FEW / 2
+        {
+            self.0 = Few(std::mem::take(&mut **many).into_iter().collect());
         }
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        self.few.iter().map(|(key, value)| (key, value)).chain(&self.many)
+        match &self.0 {
+            Few(few) => Left(few.iter().map(|(key, value)| (key, value))),
+            Many(many) => Right(many.iter()),
+        }
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&K, &mut V)> {
-        self.few.iter_mut().map(|(key, value)| (&*key, value)).chain(&mut self.many)
+        match &mut self.0 {
+            Few(few) => Left(few.iter_mut().map(|(key, value)| (&*key, value))),
+            Many(many) => Right(many.iter_mut()),
+        }
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {
@@ -119,14 +140,21 @@ impl<K: Ord, V> SmallMap<K, V> {
     }
 
     pub(crate) fn into_entries(self) -> impl Iterator<Item = (K, V)> {
-        self.few.into_iter().chain(self.many)
+        match self.0 {
+            Few(few) => Left(few.into_iter()),
+            Many(many) => Right(many.into_iter()),
+        }
     }
 
     /// Returns the entries whose keys are above `key`.
     pub(crate) fn after(&self, key: K) -> impl Iterator<Item = (&K, &V)> {
-        let start = self.search(&key).map_or_else(|index| index, |index| index + 1);
-        let few = self.few[start..].iter().map(|(key, value)| (key, value));
-        few.chain(self.many.range((Excluded(key), Unbounded)))
+        match &self.0 {
+            Few(few) => {
+                let start = search(few, &key).map_or_else(|index| index, |index| index + 1);
+                Left(few[start..].iter().map(|(key, value)| (key, value)))
+            }
+            Many(many) => Right(many.range((Excluded(key), Unbounded))),
+        }
     }
 }
 
@@ -154,8 +182,10 @@ mod tests {
                 prop_assert!(map.after(key / 2).eq(model.range(key / 2 + 1..)));
                 prop_assert_eq!(map.get(&key), model.get(&key));
                 prop_assert_eq!(map.get_mut(&(key / 2)), model.get_mut(&(key / 2)));
-                prop_assert!(model.len() <= MAX_FEW || map.few.capacity() == 0);
-                prop_assert!(model.len() > MAX_FEW / 2 || map.many.is_empty());
+                match &map.0 {
+                    Few(few) => prop_assert!(few.capacity() <= MAX_FEW),
+                    Many(many) => prop_assert!(many.len() > MAX_FEW / 2),
+                }
             }
         }
     }
