@@ -152,7 +152,7 @@ async fn check_node(shared: &Shared, node: &NodeId, feeds: &Feeds, mut last: Che
         let mut included = Vec::new();
         for feed in feeds.get(&partition).into_iter().flatten() {
             if comparison.includes(feed.followed.group.as_bytes(), feed.is_unverified) {
-                included.push(&*feed.followed);
+                included.push(&feed.followed);
             }
         }
         if compare(shared, node, partition, &included).await.is_some() {
@@ -163,7 +163,12 @@ async fn check_node(shared: &Shared, node: &NodeId, feeds: &Feeds, mut last: Che
 }
 
 /// Makes the feeds read that differ from their logs on `node`. Returns `None` unless the node has answered.
-async fn compare(shared: &Shared, node: &NodeId, partition: PartitionId, feeds: &[&Followed]) -> Option<()> {
+async fn compare(
+    shared: &Shared,
+    node: &NodeId,
+    partition: PartitionId,
+    feeds: &[&Arc<Followed>],
+) -> Option<()> {
     let longest = feeds.iter().map(|feed| feed.group.as_bytes().len()).max().unwrap_or(0);
     let logs_per_query = (BYTES_PER_QUERY / longest.max(1)).clamp(1, LOGS_PER_QUERY);
     for chunk in feeds.chunks(logs_per_query) {

@@ -1,23 +1,23 @@
-//! The task that drives the [`Feed`] of one group while it has subscribers on this node. It runs the reads and the
-//! timers. A notice goes to the feed on the thread that delivers it.
+//! Drives the [`Feed`] of one group while it has subscribers on this node. A notice goes to the feed on the thread that
+//! delivers it. A task runs the reads and the timers. While the feed has neither, the task is *parked*: it has ended, and
+//! has left its membership for the next one.
 //!
 //! The task joins the group before its first read, so each later append reaches it as a notice or a gap. A publisher
 //! that shuts down in order between append and broadcast raises no gap, but it changes the cluster's membership. The
 //! [`Checker`] handles that, and the possible gaps, for all groups together.
 
-use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::task::{Poll, Waker};
+use std::task::Waker;
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
-use tokio::time::sleep_until;
+use tokio::time::timeout_at;
 
 use super::buffers::Buffers;
 use super::checker::Checker;
-use super::feed::{Feed, Next};
+use super::feed::{Feed, NEVER, Next};
 use super::notice::Notice;
 use super::shared::Shared;
 use super::{HistoryError, Start};
@@ -26,7 +26,7 @@ use crate::cache::{CacheError, PartitionId};
 use crate::delivery::{Gap, Message};
 use crate::driver::member::Target;
 use crate::driver::subscriber::{Delivered, Subscriber};
-use crate::muster::join;
+use crate::muster::{Membership, join};
 use crate::runtime::sync::Mutex;
 use crate::types::Group;
 
@@ -36,7 +36,7 @@ const MAX_WOKEN_INLINE: usize = 16;
 type ExtentSender = oneshot::Sender<Result<Arc<LogPage>, HistoryError>>;
 type Read = Pin<Box<dyn Future<Output = Result<LogPage, CacheError>> + Send>>;
 
-/// The subscribers' handle to the task, which ends when the last one is dropped.
+/// The subscribers' handle to the feed, which closes when the last one is dropped.
 pub(super) struct Follower(Arc<Followed>, #[allow(dead_code, reason = "the last one ends it")] Arc<Checker>);
 
 /// The state of a followed group.
@@ -45,7 +45,7 @@ pub(super) struct Followed {
     pub(super) group: Group,
     pub(super) partition: PartitionId,
     state: Mutex<State>,
-    /// Wakes the task.
+    /// Wakes the task, unless it is parked.
     work: Notify,
     /// True once the task must end.
     abandoned: AtomicBool,
@@ -55,8 +55,10 @@ struct State {
     feed: Feed,
     /// New subscribers, which wait for the result of the next read.
     joining: Vec<ExtentSender>,
-    /// The reason why the task has ended.
-    error: HistoryError,
+    /// The membership of a parked task.
+    parked: Option<Membership>,
+    /// The reason why the feed has closed, unless the scope has stopped.
+    error: Option<Box<HistoryError>>,
     /// The feed's part of the node's [`Buffers`].
     counted_bytes: usize,
 }
@@ -85,19 +87,14 @@ pub(super) fn attach(shared: &Arc<Shared>, group: &Group, start: Start) -> Arc<F
         shared: shared.clone(),
         group: group.clone(),
         partition: shared.partition_of(group),
-        state: Mutex::new(State {
-            feed,
-            joining: Vec::new(),
-            error: CacheError::Stopped.into(),
-            counted_bytes: 0,
-        }),
+        state: Mutex::new(State { feed, joining: Vec::new(), parked: None, error: None, counted_bytes: 0 }),
         work: Notify::new(),
         abandoned: AtomicBool::new(false),
     });
     let follower = Arc::new(Follower(inner.clone(), shared.checker()));
     followers.insert(group.clone(), Arc::downgrade(&follower));
     drop(followers);
-    shared.driver.tasks.spawn_untracked(Task { inner, read: None, joining: Vec::new() }.run());
+    Task::spawn(&inner, None);
     follower
 }
 
@@ -151,15 +148,17 @@ impl Follower {
                 state.joining.push(sender);
             }
         });
-        self.0.work.notify_one();
-        receiver.await.unwrap_or_else(|_| Err(self.0.state.lock().error.clone()))
+        self.0.wake();
+        receiver.await.unwrap_or_else(|_| {
+            Err(self.0.state.lock().error.as_deref().cloned().unwrap_or(CacheError::Stopped.into()))
+        })
     }
 
     /// Returns the next step of the subscriber `id`, which has read up to `mark`. Wakes the task if that needs a read.
     pub(super) fn poll(&self, id: u64, mark: Mark, waker: &Waker) -> Next {
         let next = self.0.state.lock().feed.poll(id, mark, waker);
         if matches!(next, Next::WaitForRead) {
-            self.0.work.notify_one();
+            self.0.wake();
         }
         next
     }
@@ -195,14 +194,14 @@ impl Followed {
     }
 
     /// Makes the feed read its log once.
-    pub(super) fn check(&self) {
+    pub(super) fn check(self: &Arc<Self>) {
         self.state.lock().feed.check(self.shared.driver.now());
-        self.work.notify_one();
+        self.wake();
     }
 
     /// Passes a notice to the feed and wakes its subscribers. Leaves that to the task if there are many, or if the
     /// notice has made a read due sooner.
-    fn handle_notice(&self, notice: Notice) {
+    fn handle_notice(self: &Arc<Self>, notice: Notice) {
         let now = self.shared.driver.now();
         let mut state = self.state.lock();
         let due = state.feed.poll_timeout(false);
@@ -211,7 +210,7 @@ impl Followed {
         let needs_task = state.feed.poll_timeout(false) < due || state.feed.waker_count() > MAX_WOKEN_INLINE;
         if needs_task {
             drop(state);
-            self.work.notify_one();
+            self.wake();
         } else {
             let wakers = state.feed.take_wakers();
             drop(state);
@@ -223,7 +222,7 @@ impl Followed {
     }
 
     /// Drops buffered messages until the feed takes at most `max_bytes`. Reports and returns its size.
-    pub(super) fn shrink_to(&self, max_bytes: usize) -> usize {
+    pub(super) fn shrink_to(self: &Arc<Self>, max_bytes: usize) -> usize {
         let mut state = self.state.lock();
         let is_larger = state.feed.heap_bytes() > max_bytes;
         if is_larger {
@@ -234,15 +233,21 @@ impl Followed {
         drop(state);
         if is_larger {
             // A check may be due.
-            self.work.notify_one();
+            self.wake();
         }
         bytes
     }
 
-    /// Makes the task end.
-    fn end(&self) {
+    /// Makes the task close the feed.
+    fn end(self: &Arc<Self>) {
         self.abandoned.store(true, Ordering::Release);
-        self.work.notify_one();
+        self.wake();
+    }
+
+    /// Makes the task look at the state. The task parks under the lock, so it misses no change before this call.
+    fn wake(self: &Arc<Self>) {
+        let parked = self.state.lock().parked.take();
+        if parked.is_some() { Task::spawn(self, parked) } else { self.work.notify_one() }
     }
 
     /// Changes the state, and then wakes subscribers without the lock.
@@ -297,48 +302,64 @@ impl Drop for Listener {
 
 struct Task {
     inner: Arc<Followed>,
+    /// `None` before the task has joined the group of the notices, and once it has parked.
+    membership: Option<Membership>,
+    is_parked: bool,
     read: Option<Read>,
     /// The new subscribers that `read` answers.
     joining: Vec<ExtentSender>,
 }
 
 impl Task {
-    async fn run(mut self) {
-        if let Err(error) = self.follow().await {
-            self.inner.state.lock().error = error;
-        }
+    fn spawn(inner: &Arc<Followed>, membership: Option<Membership>) {
+        let mut task =
+            Self { inner: inner.clone(), membership, is_parked: false, read: None, joining: Vec::new() };
+        inner.shared.driver.tasks.spawn_untracked(async move {
+            if let Err(error) = task.follow().await {
+                task.inner.state.lock().error = Some(Box::new(error));
+            }
+        });
     }
 
-    /// Joins the group of the notices, and runs the feed's reads and timers until the last subscriber or the router has
-    /// gone.
+    /// Runs the feed's reads and timers until it has none, or the last subscriber or the router has gone.
     async fn follow(&mut self) -> Result<(), HistoryError> {
         let inner = self.inner.clone();
         let driver = &inner.shared.driver;
-        let listener = Target::user(Listener(inner.clone()));
-        // Boxed, so that the task does not keep its memory.
-        let _membership =
-            Box::pin(join(driver, inner.shared.notice_group(&inner.group), None, listener)).await?;
-        let mut timer = pin!(sleep_until(driver.started_at()));
+        if self.membership.is_none() {
+            let listener = Target::user(Listener(inner.clone()));
+            // Boxed, so that later tasks do not need its memory.
+            let joined = Box::pin(join(driver, inner.shared.notice_group(&inner.group), None, listener));
+            self.membership = Some(joined.await?);
+        }
         while !inner.abandoned.load(Ordering::Acquire) {
             self.begin_read();
-            let due = inner.update(|state| state.feed.poll_timeout(!state.joining.is_empty()));
-            if timer.deadline() != driver.started_at() + due {
-                timer.as_mut().reset(driver.started_at() + due);
+            let due = inner.update(|state| self.park_if_idle(state));
+            if self.is_parked {
+                return Ok(());
             }
-            let is_reading = self.read.is_some();
-            let read = poll_fn(|context| match &mut self.read {
-                Some(read) => read.as_mut().poll(context),
-                None => Poll::Pending,
-            });
+            let Some(read) = &mut self.read else {
+                let _is_due = timeout_at(driver.started_at() + due, inner.work.notified()).await;
+                continue;
+            };
             tokio::select! {
                 biased;
                 result = read => self.end_read(result)?,
                 () = inner.work.notified() => {}
-                () = &mut timer, if !is_reading => {}
             }
         }
         let is_superseded = driver.node.with_published(|published| published.superseded);
         if is_superseded { Err(HistoryError::Superseded) } else { Ok(()) }
+    }
+
+    /// Parks the task if it has no work now or later. Returns the time at which the next read is due.
+    fn park_if_idle(&mut self, state: &mut State) -> Duration {
+        let due = state.feed.poll_timeout(!state.joining.is_empty());
+        self.is_parked = due >= NEVER && self.read.is_none() && !self.inner.abandoned.load(Ordering::Acquire);
+        if self.is_parked {
+            state.parked = self.membership.take();
+            state.joining.shrink_to_fit();
+        }
+        due
     }
 
     /// Starts a read if the feed has one due and none is in flight.
@@ -388,6 +409,9 @@ impl Task {
 /// Ends the subscriptions, also if the task panics or its runtime is dropped.
 impl Drop for Task {
     fn drop(&mut self) {
+        if self.is_parked {
+            return;
+        }
         let joining = self.inner.update(|state| {
             state.feed.close();
             std::mem::take(&mut state.joining)

@@ -32,7 +32,7 @@ use super::hubs::{Hub, Hubs};
 use super::layer::OwnedTask;
 use super::room_budget::Charge;
 use super::state::{Account, Close, Encoding};
-use super::subscription_reader::{self, Audience};
+use super::subscription_reader::{Audience, Reader};
 use super::{ClientError, Event, Room};
 use crate::history::{History, HistoryEvent, HistorySubscription, Position, Start};
 use crate::runtime::sync::Mutex;
@@ -50,13 +50,10 @@ type DispatcherKey = (usize, Group);
 
 pub(super) type Dispatchers = Hubs<DispatcherKey, Running>;
 
-/// A dispatcher and its task. The followers' tasks hold only the first, so that they do not keep the second.
-pub(super) struct Running {
-    dispatcher: Arc<Dispatcher>,
-    _task: OwnedTask,
-}
+/// A dispatcher and its subscription. The followers' tasks hold only the first, so that they do not keep the second.
+type Running = Arc<Reader<Arc<Dispatcher>>>;
 
-struct Dispatcher {
+pub(super) struct Dispatcher {
     history: History,
     group: Group,
     followers: Mutex<Followers>,
@@ -104,13 +101,13 @@ pub(super) struct Following {
 
 impl Following {
     pub(super) fn history(&self) -> &History {
-        &self.hub.dispatcher.history
+        &self.hub.audience.history
     }
 }
 
 impl Drop for Following {
     fn drop(&mut self) {
-        let mut followers = self.hub.dispatcher.followers.lock();
+        let mut followers = self.hub.audience.followers.lock();
         let ended = (followers.remove_live(self.number), followers.tasks.remove(&self.number));
         drop(followers);
         drop(ended);
@@ -172,7 +169,7 @@ impl NewFollower {
         };
         let first = connection.encoder.event(Event::Following { group, position: subscription.position() });
         let hub = layer.dispatchers.get_or_start((history.address(), group.clone()), || {
-            let shared = Box::new(subscription.fork_at_end());
+            let shared = subscription.fork_at_end();
             let dispatcher = Arc::new(Dispatcher {
                 history: history.clone(),
                 group: group.clone(),
@@ -182,14 +179,13 @@ impl NewFollower {
                 }),
                 advanced: Notify::new(),
             });
-            Running { dispatcher: dispatcher.clone(), _task: layer.spawn(dispatcher.run(shared)) }
+            Reader::start(shared, dispatcher, &layer.muster.driver().runtime)
         });
         if charge.is_some() {
             hub.charge_once(&layer.room_budget, DISPATCHER_BYTES)?;
         }
         let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
-        let follower =
-            Follower { connection: connection.clone(), dispatcher: hub.dispatcher.clone(), number };
+        let follower = Follower { connection: connection.clone(), dispatcher: hub.audience.clone(), number };
         let guard = Some(Box::new(Following { number, hub, _charge: charge }));
         Ok(Self { guard, follower, first, subscription: Box::new(subscription), has_recovered })
     }
@@ -245,20 +241,6 @@ async fn subscribe(history: History, group: Group, after: Position) -> Option<Bo
     }
 }
 
-impl Dispatcher {
-    /// Once this has ended, so has the history on this node, and the clients must resume on another.
-    async fn run(self: Arc<Self>, subscription: Box<HistorySubscription>) {
-        subscription_reader::run(subscription, self.clone()).await;
-        let mut followers = self.followers.lock();
-        followers.position = None;
-        let live = Vec::from_iter(followers.live.iter().map(|(_, connection)| connection.clone()));
-        drop(followers);
-        for connection in live {
-            connection.update(|state, _| state.close(Close::stopping()));
-        }
-    }
-}
-
 impl Audience for Arc<Dispatcher> {
     fn len(&self) -> usize {
         self.followers.lock().live.len()
@@ -304,6 +286,17 @@ impl Audience for Arc<Dispatcher> {
     fn skip_to(&self, position: Position) {
         self.followers.lock().position = Some(position);
         self.advanced.notify_waiters();
+    }
+
+    /// The history has ended on this node, so the clients must resume on another.
+    fn end(&self) {
+        let mut followers = self.followers.lock();
+        followers.position = None;
+        let live = Vec::from_iter(followers.live.iter().map(|(_, connection)| connection.clone()));
+        drop(followers);
+        for connection in live {
+            connection.update(|state, _| state.close(Close::stopping()));
+        }
     }
 }
 

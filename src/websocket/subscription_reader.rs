@@ -1,12 +1,13 @@
 //! Reads the subscription of a room's dispatcher.
 //!
 //! The messages of a small room are read on the thread that brings them, as a broadcast's are. That saves waking a
-//! task, and lets a publisher's own message share a write with its confirmation. The task does all other work.
+//! task, and lets a publisher's own message share a write with its confirmation. A task does all other work, and ends
+//! when it has none.
 
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
-use tokio::sync::Notify;
+use tokio::runtime::Handle;
 
 use crate::history::{HistoryEvent, HistorySubscription, Position};
 use crate::runtime::sync::Mutex;
@@ -24,13 +25,16 @@ pub(super) trait Audience: Send + Sync + 'static {
 
     /// The subscription has reached `position` by skipping removed messages.
     fn skip_to(&self, position: Position);
+
+    /// The subscription has ended. This may be called more than once.
+    fn end(&self);
 }
 
-struct Reader<A> {
-    audience: A,
+/// Passes the events of a subscription to its audience, until this is dropped.
+pub(super) struct Reader<A> {
+    pub(super) audience: A,
     slot: Mutex<Slot>,
-    /// Wakes the task.
-    has_work: Notify,
+    runtime: Handle,
 }
 
 struct Slot {
@@ -48,21 +52,14 @@ enum Progress {
     Ended,
 }
 
-/// Passes the events of `subscription` to `audience` until it ends.
-pub(super) async fn run(subscription: Box<HistorySubscription>, audience: impl Audience) {
-    let slot = Mutex::new(Slot { subscription: Some(subscription), is_missed: false });
-    let reader = Arc::new(Reader { audience, slot, has_work: Notify::new() });
-    let waker = Waker::from(Arc::new(ReadOnWake(Arc::downgrade(&reader))));
-    loop {
-        match reader.read(&waker, DELIVERIES_PER_TURN) {
-            Progress::Waiting => reader.has_work.notified().await,
-            Progress::HasMore => tokio::task::yield_now().await,
-            Progress::Ended => return,
-        }
-    }
-}
-
 impl<A: Audience> Reader<A> {
+    pub(super) fn start(subscription: HistorySubscription, audience: A, runtime: &Handle) -> Arc<Self> {
+        let slot = Mutex::new(Slot { subscription: Some(Box::new(subscription)), is_missed: false });
+        let reader = Arc::new(Self { audience, slot, runtime: runtime.clone() });
+        runtime.spawn(Arc::new(ReadOnWake(Arc::downgrade(&reader))).read_all());
+        reader
+    }
+
     /// Delivers events until there are none, or about `budget` deliveries have been made.
     fn read(&self, waker: &Waker, budget: usize) -> Progress {
         let mut slot = self.slot.lock();
@@ -94,12 +91,26 @@ impl<A: Audience> Reader<A> {
 /// The subscription keeps its waker, so that must not keep the subscription.
 struct ReadOnWake<A>(Weak<Reader<A>>);
 
+impl<A: Audience> ReadOnWake<A> {
+    /// Reads until the subscription has this waker again.
+    async fn read_all(self: Arc<Self>) {
+        while let Some(reader) = self.0.upgrade() {
+            match reader.read(&Waker::from(self.clone()), DELIVERIES_PER_TURN) {
+                Progress::Waiting => return,
+                Progress::HasMore => drop(reader),
+                Progress::Ended => return reader.audience.end(),
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
 impl<A: Audience> Wake for ReadOnWake<A> {
     fn wake(self: Arc<Self>) {
         let Some(reader) = self.0.upgrade() else { return };
         let is_small = reader.audience.len() < INLINE_DELIVERIES;
-        if !is_small || reader.read(&Waker::from(self), INLINE_DELIVERIES) != Progress::Waiting {
-            reader.has_work.notify_one();
+        if !is_small || reader.read(&Waker::from(self.clone()), INLINE_DELIVERIES) != Progress::Waiting {
+            reader.runtime.spawn(self.read_all());
         }
     }
 }

@@ -37,6 +37,8 @@ use subscribers::{Subscribers, Wakers};
 
 /// The interval between the first two checks after a disturbance, and the pause after a failed read.
 pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(500);
+/// The time of a read that nothing has scheduled.
+pub(super) const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// The next step of a subscriber.
 #[derive(Debug)]

@@ -4,12 +4,11 @@
 
 use std::time::Duration;
 
-use super::MIN_INTERVAL;
+use super::{MIN_INTERVAL, NEVER};
 use crate::history::interval::GrowingInterval;
 
 /// How long the notices of several publishers get to arrive in order.
 const REORDER_WAIT: Duration = Duration::from_millis(20);
-const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// The timers of one feed. The first check is due at once.
 #[derive(Debug)]
