@@ -1,7 +1,7 @@
 //! The values and errors of the presence API.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -62,6 +62,19 @@ impl Record {
 
     pub(crate) fn len(&self) -> usize {
         self.key.len() + self.meta.len()
+    }
+
+    pub(super) fn downgrade(&self) -> WeakRecord {
+        WeakRecord(Arc::downgrade(&self.0))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct WeakRecord(Weak<Fields>);
+
+impl WeakRecord {
+    pub(super) fn upgrade(&self) -> Option<Record> {
+        self.0.upgrade().map(Record)
     }
 }
 

@@ -59,6 +59,7 @@ mod log;
 pub(crate) mod message;
 mod owner;
 mod query;
+mod records;
 mod replica;
 mod reporter;
 mod rooms;
@@ -179,6 +180,7 @@ impl Node {
     pub(crate) fn track(&mut self, group: Group, record: Record) -> (Group, u64) {
         self.links.activate();
         let number = self.links.next_number();
+        let record = self.links.records.share(record);
         let group = self.owner.insert(&mut self.links, group, number, record);
         self.tenures.begin(&mut self.links, &group, false);
         (group, number)

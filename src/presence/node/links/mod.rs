@@ -12,6 +12,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::message::{Batch, Message, Question, Rank, peer_len};
+use super::records::RecentRecords;
 use super::{Effect, Mutation, Settings};
 use crate::types::{Group, NodeId, Peer, VecMap};
 
@@ -119,6 +120,7 @@ pub(super) struct Links {
     pub(super) now: Duration,
     /// The next deadline of each replica that has one.
     pub(super) timers: BTreeSet<(Duration, Group)>,
+    pub(super) records: RecentRecords,
     /// False until this node or a peer uses presence. An inactive node has no effects.
     active: bool,
     last_number: u64,
@@ -137,6 +139,7 @@ impl Links {
             listeners: VecMap::new(),
             now: Duration::ZERO,
             timers: BTreeSet::new(),
+            records: RecentRecords::default(),
             active: false,
             last_number: 0,
         };

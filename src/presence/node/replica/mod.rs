@@ -506,6 +506,7 @@ impl Replica {
                 entry(new.clone()).into_update(std::mem::replace(old, new))
             }
             (None, Some(new)) => {
+                let new = links.records.share(new);
                 let first = self.keys.get_mut(&new.key).map(|count| *count += 1).is_none();
                 if first {
                     self.keys.insert(new.key.clone(), 1);
