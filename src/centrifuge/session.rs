@@ -42,7 +42,7 @@ pub(super) enum Request {
 
 /// A request whose reply can be large.
 pub(super) enum Query {
-    History(HistoryRequest),
+    History(Box<HistoryRequest>),
     Presence(String),
     PresenceStats(String),
 }
@@ -59,7 +59,7 @@ impl Request {
             Command { sub_refresh: Some(refresh), .. } => Self::SubRefresh(refresh),
             Command { unsubscribe: Some(request), .. } => Self::Unsubscribe(request.channel),
             Command { publish: Some(publish), .. } => Self::Publish(publish),
-            Command { history: Some(history), .. } => Self::Read(Query::History(history)),
+            Command { history: Some(history), .. } => Self::Read(Query::History(Box::new(history))),
             Command { presence: Some(request), .. } => Self::Read(Query::Presence(request.channel)),
             Command { presence_stats: Some(request), .. } => {
                 Self::Read(Query::PresenceStats(request.channel))
@@ -103,9 +103,8 @@ impl Request {
 impl Query {
     fn channel(&self) -> &str {
         match self {
-            Self::History(HistoryRequest { channel, .. })
-            | Self::Presence(channel)
-            | Self::PresenceStats(channel) => channel,
+            Self::History(request) => &request.channel,
+            Self::Presence(channel) | Self::PresenceStats(channel) => channel,
         }
     }
 }
@@ -172,21 +171,16 @@ impl Session {
             Request::Read(query) => Box::pin(self.query(id, query)).await,
             Request::Unsubscribe(channel) => {
                 Subscriptions(self).leave(&channel.into());
-                self.answer(id, |reply| reply.unsubscribe = Some(Empty {})).await
+                Box::pin(self.answer(id, |reply| reply.unsubscribe = Some(Empty {}))).await
             }
-            Request::Publish(request) => {
-                match contain(client, JOB_TIMEOUT, Box::pin(self.publish(request))).await {
-                    Ok(()) => self.answer(id, |reply| reply.publish = Some(Empty {})).await,
-                    Err(error) => Err(error),
-                }
-            }
+            Request::Publish(request) => Box::pin(self.publish(id, request)).await,
             Request::Refresh(token) => Box::pin(self.refresh(id, token)).await,
             Request::SubRefresh(request) => Box::pin(Subscriptions(self).refresh(id, request)).await,
             Request::Rpc(request) => Box::pin(self.call(id, request)).await,
         };
         if let Err(error) = result {
             let error = self.server.disclose(client.id(), &error);
-            let _closed = self.answer(id, |reply| reply.error = Some(error)).await;
+            let _closed = Box::pin(self.answer(id, |reply| reply.error = Some(error))).await;
         }
     }
 
@@ -219,7 +213,12 @@ impl Session {
         }
     }
 
-    async fn publish(&self, request: PublishRequest) -> Result<(), HandlerError> {
+    async fn publish(&self, id: u32, request: PublishRequest) -> Result<(), HandlerError> {
+        contain(self.caller.client(), JOB_TIMEOUT, pin!(self.send_to_channel(request))).await?;
+        self.answer(id, |reply| reply.publish = Some(Empty {})).await
+    }
+
+    async fn send_to_channel(&self, request: PublishRequest) -> Result<(), HandlerError> {
         let PublishRequest { channel: name, data, r#type } = request;
         let channel = self.server.channel(&name)?;
         if r#type != 0 {
