@@ -82,10 +82,8 @@ impl<K: Ord, V> SmallMap<K, V> {
         match search(few, &key) {
             Ok(index) => few[index].1 = value,
             Err(index) if few.len() < MAX_FEW => {
-                if few.len() == few.capacity() {
-                    // A vector would begin with four slots, and double them.
-                    few.reserve_exact((few.len() / 2).clamp(1, MAX_FEW - few.len()));
-                }
+                // A vector would begin with four slots, and double them.
+                few.reserve_exact(1);
                 few.insert(index, (key, value));
             }
             Err(_) => self.0 = Many(Box::new(few.drain(..).chain([(key, value)]).collect())),
@@ -114,10 +112,12 @@ impl<K: Ord, V> SmallMap<K, V> {
     }
 
     fn shrink(&mut self) {
-        if let Many(many) = &mut self.0
-            && many.len() <= MAX_FEW / 2
-        {
-            self.0 = Few(std::mem::take(&mut **many).into_iter().collect());
+        match &mut self.0 {
+            Few(few) if 2 * few.len() < few.capacity() => few.shrink_to(1),
+            Many(many) if many.len() <= MAX_FEW / 2 => {
+                self.0 = Few(std::mem::take(&mut **many).into_iter().collect());
+            }
+            Few(_) | Many(_) => {}
         }
     }
 
@@ -183,7 +183,7 @@ mod tests {
                 prop_assert_eq!(map.get(&key), model.get(&key));
                 prop_assert_eq!(map.get_mut(&(key / 2)), model.get_mut(&(key / 2)));
                 match &map.0 {
-                    Few(few) => prop_assert!(few.capacity() <= MAX_FEW),
+                    Few(few) => prop_assert!(few.capacity() <= (2 * few.len()).clamp(1, MAX_FEW)),
                     Many(many) => prop_assert!(many.len() > MAX_FEW / 2),
                 }
             }
