@@ -15,7 +15,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Sleep, sleep_until, timeout};
 
 use super::connection::Connection;
-use super::state::{Arrival, Notice, Taken, Taking};
+use super::state::{Arrival, MAX_RUNNING, Notice, Taken, Taking};
 use super::{ClientHandle, Frame, HandlerError};
 use crate::node::Time;
 use crate::runtime::coop;
@@ -23,7 +23,7 @@ use crate::runtime::panics::catch_future;
 use crate::types::Group;
 
 /// The most jobs of one client that run at a time, apart from one in each of the last three kinds of [`Lane`].
-pub(crate) const MAX_LANES: usize = 32;
+pub(crate) const MAX_LANES: usize = MAX_RUNNING;
 /// A job is cancelled after this time. It is half of a message's longest wait, so the jobs behind it can still run.
 pub(crate) const JOB_TIMEOUT: Duration = Duration::from_secs(30);
 /// The least time between two searches for overdue jobs.
@@ -266,9 +266,11 @@ impl<R> Lanes<'_, R> {
                 return Some(next);
             }
         }
+        if self.backlog.is_empty() {
+            self.backlog.shrink_to_fit();
+        }
         if self.waiting.is_empty() {
             self.waiting.shrink_to(1);
-            self.backlog.shrink_to_fit();
             self.timer = None;
         }
         None

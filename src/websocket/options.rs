@@ -176,8 +176,9 @@ impl SocketOptions {
     /// Sets the least time between two writes to one client. The events of that time then share a write, which is most
     /// of the cost of a delivery.
     ///
-    /// A quiet client is written to at once, and so is any client after a `send` or a `reply`. While a node writes to
-    /// many busy clients, it also pauses between its rounds, for up to three intervals. Up to 1 s.
+    /// A quiet client is written to at once, and so is any client after a `send` or a `reply`, unless more of its
+    /// requests are queued. While a node writes to many busy clients, it also pauses between its rounds, for up to three
+    /// intervals. Up to 1 s.
     /// Default: 10 ms.
     pub fn write_interval(mut self, interval: Duration) -> Self {
         self.write_interval = interval;

@@ -6,6 +6,7 @@ use muster_router::history::HistoryError;
 use muster_router::websocket::{ClientError, HandlerError, Incoming, Refusal, Request};
 use muster_router::websocket::{SocketOptions, TestClient};
 use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
 
 use crate::peer::*;
 
@@ -125,4 +126,35 @@ async fn a_ping_is_answered_once_the_handler_takes_requests_and_does_not_reach_i
         node.broadcast(group, "heard").await.unwrap();
         assert_eq!(ada.event().await.unwrap()["text"], "heard");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_replies_to_queued_requests_share_writes_and_wait_for_no_unfinished_request() {
+    let (_node, sockets) = lone_node(SocketOptions::default()).await;
+    let mut peer = Peer::served_by(&sockets, LARGE_BUFFER, async |mut client| {
+        while let Some(Incoming::Message(work_millis)) = client.recv_json::<u64>().await {
+            sleep(millis(work_millis)).await;
+            client.reply("k", Ok(())).await;
+        }
+        Ok(())
+    });
+    let mut ask = async |requests: &[u64], replies: usize| {
+        let start = Instant::now();
+        for work_millis in requests {
+            peer.say(&work_millis.to_string()).await;
+        }
+        let mut arrivals = Vec::new();
+        for _ in 0..replies {
+            assert_eq!(peer.event().await["type"], "ok");
+            arrivals.push(start.elapsed());
+        }
+        arrivals.dedup();
+        arrivals
+    };
+    let arrivals = ask(&[1; 25], 25).await;
+    assert!(arrivals.len() <= 4, "{arrivals:?}");
+    assert_eq!(arrivals.last(), Some(&millis(25)), "the last reply has waited");
+    assert_eq!(ask(&[1], 1).await, [millis(1)], "a lone reply has waited");
+    let arrivals = ask(&[1, 1, 20_000, 1], 2).await;
+    assert!(arrivals.iter().all(|arrival| *arrival <= millis(12)), "{arrivals:?}");
 }

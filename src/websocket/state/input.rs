@@ -25,6 +25,8 @@ const TURN_INTERVAL: Duration = Duration::from_secs(15);
 const MESSAGE_OVERHEAD: usize = 64;
 /// The messages that a handler holds may take as much as this many of the largest size.
 const HELD_MESSAGES: usize = 3;
+/// The most held messages on which a handler works at a time.
+pub(crate) const MAX_RUNNING: usize = 32;
 /// A client may send this much of its rates at once.
 const BURST: Duration = Duration::from_secs(1);
 /// A client above its rate is read this often, so that a pause is not followed by a single frame.
@@ -71,6 +73,7 @@ pub(super) struct Input {
     is_handling: bool,
     /// The memory of the messages that the handler holds.
     held_bytes: usize,
+    held_count: usize,
     full_since: Option<Time>,
     share: Share,
     frame_rate: Rate,
@@ -108,6 +111,7 @@ impl Input {
             taken_len: 0,
             is_handling: false,
             held_bytes: 0,
+            held_count: 0,
             full_since: None,
             share: Share::new(memory),
             frame_rate: Rate::default(),
@@ -134,6 +138,11 @@ impl Input {
 
     pub(super) fn pongs(&self) -> u64 {
         self.pongs
+    }
+
+    /// True if the handler has yet to begin with some message.
+    pub(super) fn has_queued(&self) -> bool {
+        !self.unread.is_empty() || self.held_count > MAX_RUNNING
     }
 
     /// True while a message is unread, or the handler may still be at work on one.
@@ -271,6 +280,7 @@ impl Input {
         let bytes = MESSAGE_OVERHEAD + message.as_bytes().len();
         if taking == Taking::Held {
             self.held_bytes += bytes;
+            self.held_count += 1;
         }
         if self.unread_bytes < options.max_message_bytes {
             self.full_since = None;
@@ -302,6 +312,7 @@ impl Input {
 
     pub(super) fn release(&mut self, arrival: Arrival, now: Time) {
         self.held_bytes -= arrival.bytes;
+        self.held_count -= 1;
         self.share.resize(self.heap_bytes());
         self.share.handle_progress(now);
     }

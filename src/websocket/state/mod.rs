@@ -38,7 +38,7 @@ pub(crate) use self::encoded::prefix;
 pub(super) use self::encoded::{Encoded, Encoding, Memory};
 use self::input::Input;
 pub(crate) use self::input::Split;
-pub(super) use self::input::{Arrival, MAX_WAIT, Taking};
+pub(super) use self::input::{Arrival, MAX_RUNNING, MAX_WAIT, Taking};
 use self::intake::Intake;
 pub(super) use self::limits::Limits;
 use self::limits::RESERVED_BYTES;
@@ -618,10 +618,11 @@ impl<G: Default> ClientState<G> {
         std::mem::replace(&mut self.pause_ends_at, now + BROADCAST_PAUSE) <= now
     }
 
-    /// Queues a frame of the handler. It is written at once, because the client may be waiting for it.
+    /// Queues a frame of the handler. It is written at once, because the client may be waiting for it. While further
+    /// requests are queued, it keeps the write interval instead, so that their replies share a write.
     pub(super) fn send(&mut self, encoding: &Encoding) {
         self.intake().push(RoomId::NONE, None, Account::Sends, encoding);
-        self.output.schedule_at_once();
+        if self.input.has_queued() { self.output.schedule() } else { self.output.schedule_at_once() }
     }
 
     pub(super) fn expiry(&self) -> Option<Time> {

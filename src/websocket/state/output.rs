@@ -93,7 +93,7 @@ pub(super) struct Output {
     schedule: Schedule,
     /// True if a frame must not wait for the end of the write interval.
     is_urgent: bool,
-    /// True if the write in progress has no frame but the handler's. Such a write delays no later one.
+    /// True if the write in progress has no frame but the handler's urgent ones. Such a write delays no later one.
     is_only_replying: bool,
     is_slow: bool,
     next_write_at: Time,
@@ -202,10 +202,10 @@ impl Output {
             _ => return Turn::Skip,
         }
         self.schedule = Schedule::Writing { is_woken: false };
+        let balances = self.queue.balances();
+        self.is_only_replying = self.is_urgent && balances.total() == balances.of(Account::Sends);
         // A head is written alone, so the frames behind it must follow without a rest.
         self.is_urgent = self.head.is_some();
-        let balances = self.queue.balances();
-        self.is_only_replying = balances.total() == balances.of(Account::Sends);
         if let Some(head) = self.head.take() {
             batch.add_head(head);
         } else {
