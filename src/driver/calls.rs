@@ -282,6 +282,14 @@ pub(crate) async fn answer_from_task(carrier: &Carrier, session: &Session, call:
     }
 }
 
+/// Does the same for an empty response, which does not wait behind bulk frames.
+#[cfg(feature = "presence")]
+pub(crate) async fn acknowledge(carrier: &Carrier, session: &Session, call: u64) {
+    if let Some(frame) = call_frame(&CallMessage::Answer { call }, Bytes::new()) {
+        session.send(carrier, frame).await;
+    }
+}
+
 /// Sends a message without waiting. Returns false if the transport's queue is full, and true if the frame was sent or
 /// never can be.
 pub(super) fn try_send(driver: &Driver, to: &Peer, message: &CallMessage, body: Bytes) -> bool {

@@ -3,6 +3,8 @@
 //! Each link has a sender task with one call in flight, so changes coalesce for a round trip and a large
 //! snapshot occupies the link for one batch at a time. A task starts on the node's first effect for it, so a
 //! cluster that does not use presence has none. Wakers run and tasks start only after the lock is released.
+//!
+//! Most batches cause a batch in return. The sender task then sends the acknowledgement too, in the same write.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -17,11 +19,12 @@ use tokio::sync::Notify;
 use super::node::message::Batch;
 use super::node::{Effect, LinkId, Node, Settings, link_id};
 use super::types::PresenceError;
-use crate::driver::Driver;
 use crate::driver::extension::{Extension, IncomingCall, Served};
 use crate::driver::session::Session;
+use crate::driver::{Driver, calls};
 use crate::runtime::bounded_yield::BoundedYield;
 use crate::runtime::sync::Mutex;
+use crate::transport::Cork;
 use crate::types::{Lane, Peer, VecMap, VisitGroups};
 use crate::wire::WireError;
 use crate::wire::calls::{Declined, Service};
@@ -51,6 +54,8 @@ struct Sender {
     /// `None` for the link of this node to itself.
     session: Option<Arc<Session>>,
     task: LazyTask,
+    /// The peer's call that the task must acknowledge. It changes under the lock of the [`State`].
+    unanswered: Mutex<Option<u64>>,
 }
 
 struct State {
@@ -70,7 +75,14 @@ impl State {
 
     fn add_sender(&mut self, peer: &Peer, session: Option<Arc<Session>>) {
         let id = link_id(peer);
-        self.senders.insert(id, Arc::new(Sender { id, session, task: LazyTask::default() }));
+        let sender = Sender { id, session, task: LazyTask::default(), unanswered: Mutex::default() };
+        self.senders.insert(id, Arc::new(sender));
+    }
+
+    /// Leaves the acknowledgement of a peer's `call` to the link's sender task, if that is about to take a new batch.
+    fn hand_over(&self, from: LinkId, call: u64) -> bool {
+        let sender = self.senders.get(&from).filter(|_| self.node.has_next_batch(from));
+        sender.is_some_and(|sender| *sender.unanswered.lock().get_or_insert(call) == call)
     }
 
     /// Tells the node its side of a split. It is read under the lock, so that no thread can apply an older one.
@@ -228,22 +240,43 @@ impl Sender {
 /// Sends the link's batches one at a time, and repeats each until it is acknowledged.
 async fn run_sender(driver: Arc<Driver>, sender: Arc<Sender>) {
     let mut turn = BoundedYield::new();
-    while let Some(batch) = sender.with_node(&driver, |node| node.poll_batch(sender.id)) {
+    let take = |node: &mut Node| (sender.unanswered.lock().take(), node.poll_batch(sender.id));
+    while let Some((unanswered, batch)) = sender.with_node(&driver, take) {
         let Some(batch) = batch else {
+            if let Some(session) = &sender.session {
+                acknowledge(&driver, session, unanswered).await;
+            }
             sender.task.notifier.notified().await;
             continue;
         };
         let acknowledged = match &sender.session {
-            Some(session) => send(&driver, session, &batch).await,
+            Some(session) => {
+                Cork::around(async {
+                    acknowledge(&driver, session, unanswered).await;
+                    send(&driver, session, &batch).await
+                })
+                .await
+            }
             None => sender.with_node(&driver, |node| node.handle_batch(sender.id, &batch)).is_some(),
         };
-        if acknowledged {
-            sender.with_node(&driver, |node| node.handle_ack(sender.id));
-            // The local link never waits, and must not keep the thread for a whole snapshot.
-            turn.yield_now().await;
-        } else {
+        if !acknowledged {
             tokio::time::sleep(RETRY_DELAY).await;
+            continue;
         }
+        let has_next = sender.with_node(&driver, |node| {
+            node.handle_ack(sender.id);
+            node.has_next_batch(sender.id)
+        });
+        // The local link never waits, and must not keep the thread for a whole snapshot.
+        if has_next == Some(true) {
+            turn.yield_now().await;
+        }
+    }
+}
+
+async fn acknowledge(driver: &Driver, session: &Session, call: Option<u64>) {
+    if let Some(call) = call {
+        calls::acknowledge(&driver.carrier, session, call).await;
     }
 }
 
@@ -345,8 +378,13 @@ impl Extension for Presences {
             driver.decode_errors.ignore_frame(from, WireError::Malformed);
             return Some(Served::Now(Err(Declined::Malformed)));
         };
-        match update(driver, |state| state.node.handle_batch(link_id(from), &batch)) {
-            Ok(()) => Some(Served::Now(Ok(Bytes::new()))),
+        let is_handed_over = update(driver, |state| {
+            state.node.handle_batch(link_id(from), &batch);
+            state.hand_over(link_id(from), call.number)
+        });
+        match is_handed_over {
+            Ok(true) => Some(Served::Later),
+            Ok(false) => Some(Served::Now(Ok(Bytes::new()))),
             Err(_) => Some(Served::Now(Err(Declined::Busy))),
         }
     }

@@ -37,6 +37,17 @@ impl Cork {
         Self { before: CORKED.replace(Corked::All) }
     }
 
+    /// Postpones them during each poll of `future`.
+    #[cfg(feature = "presence")]
+    pub(crate) async fn around<F: Future>(future: F) -> F::Output {
+        let mut future = std::pin::pin!(future);
+        std::future::poll_fn(|context| {
+            let _cork = Self::all();
+            future.as_mut().poll(context)
+        })
+        .await
+    }
+
     /// Postpones the writes of `driver` while the thread handles the packets of one read. The writes of other
     /// transports are not postponed, because an application callback that runs meanwhile may wait for a call over one
     /// of them.

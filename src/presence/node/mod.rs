@@ -460,6 +460,11 @@ impl Node {
         self.replica(group, |replica, links| replica.poll_event(links, watcher))?
     }
 
+    /// True if topics are queued for a peer and no batch is in flight, so that [`Node::poll_batch`] is about to be called.
+    pub(crate) fn has_next_batch(&self, to: LinkId) -> bool {
+        self.links.all.get(&to).is_some_and(|link| link.has_next_batch())
+    }
+
     /// Returns the batch to send to a peer. It is the same batch until [`Node::handle_ack`].
     pub(crate) fn poll_batch(&mut self, to: LinkId) -> Option<Arc<Batch>> {
         let link = self.links.all.get(&to)?;

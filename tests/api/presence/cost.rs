@@ -289,3 +289,26 @@ async fn a_peer_without_presence_is_left_out() {
     }
     assert_eq!(traffic.bytes_to("without"), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_list_of_a_room_that_is_watched_and_on_all_nodes_takes_one_round_trip() {
+    const LATENCY: Duration = Duration::from_millis(50);
+    let network = Network::new();
+    let nodes = cluster(&network, ["a", "b", "c"]).await;
+    for other in ["b", "c"] {
+        network.delay("a", other, LATENCY..LATENCY + Duration::from_millis(1));
+        network.delay(other, "a", LATENCY..LATENCY + Duration::from_millis(1));
+    }
+    // Each node is the directory of some of these.
+    for room in (0..12).map(|room| format!("room {room}")) {
+        let mut entries = Vec::new();
+        for node in &nodes {
+            entries.push(node.track(&room, "ada", "").await.unwrap());
+        }
+        let _watcher = nodes[0].presence(&room).watch().await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        let start = tokio::time::Instant::now();
+        assert_eq!(nodes[0].presence(&room).list().await.unwrap().entries.len(), 3);
+        assert!(start.elapsed() < 3 * LATENCY, "{room}: {:?}", start.elapsed());
+    }
+}

@@ -110,6 +110,27 @@ async fn two_nodes_with_static_seeds() {
     assert_eq!((stats.accepted, stats.connections, stats.all_refused()), (1, 1, 0), "{stats:?}");
 }
 
+#[cfg(feature = "presence")]
+#[tokio::test]
+async fn a_presence_batch_is_acknowledged_in_the_write_of_its_answer() {
+    const CALLS: u64 = 100;
+    let a = Arc::new(tolerant_tcp("a").build().unwrap());
+    let owner = Muster::builder("rooms").transport(a.clone()).start().await.unwrap();
+    let b = tolerant_tcp("b").seed(a.local_addr().unwrap().to_string()).build().unwrap();
+    let asker = Muster::builder("rooms").transport(b).start().await.unwrap();
+    let _entry = owner.track("room", "ada", "").await.unwrap();
+    let _watcher = asker.presence("room").watch().await.unwrap();
+    let before = a.stats().writes;
+    for _ in 0..CALLS {
+        assert_eq!(asker.presence("room").count().await.unwrap().entries, 1);
+        // The owner's previous batch is then acknowledged, so it can send the next one at once.
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    // The count includes pings and discovery messages.
+    let writes = a.stats().writes - before;
+    assert!(writes < CALLS * 3 / 2, "{writes} writes for {CALLS} calls");
+}
+
 // Catches: a majority that takes a refused dial for silence; a minority that takes it for a death
 #[tokio::test]
 async fn a_crash_and_restart_raise_one_gap_in_the_majority_and_two_outside_it() {

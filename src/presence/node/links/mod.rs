@@ -99,6 +99,10 @@ impl Link {
         self.disagreed_ticks >= DIRECT_AFTER_TICKS
     }
 
+    pub(super) fn has_next_batch(&self) -> bool {
+        self.in_flight.is_none() && !self.queue.is_empty()
+    }
+
     /// True if the peer may still rely on the promise of an earlier placement.
     pub(super) fn has_stale_promise(&self) -> bool {
         let acknowledged = if self.in_flight.is_some() { self.sent - 1 } else { self.sent };

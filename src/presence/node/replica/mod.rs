@@ -114,7 +114,8 @@ impl Replica {
 
     /// Adds a local watcher, and starts its round.
     pub(super) fn add_watcher(&mut self, links: &mut Links, watcher: u64, delay: Duration) {
-        if self.readers.is_empty() {
+        let is_first = self.readers.is_empty();
+        if is_first {
             // Subscribe to the links that are direct already. A tick reports only those that become direct later.
             let direct: Vec<LinkId> =
                 links.all.iter().filter(|(_, link)| link.is_direct()).map(|(id, _)| *id).collect();
@@ -132,7 +133,13 @@ impl Replica {
         if !links.breaks(Mutation::WatcherIgnoresPromises) {
             self.unpromised.extend(links.unpromised(links.placement));
         }
-        links.mark(self.directory, Topic::Watch, &self.group);
+        // If every peer is asked in any case, the directory has nothing to add.
+        let asks_all = links.all.keys().all(|id| *id == links.me || self.sources.get(*id).is_some());
+        if asks_all && !is_first {
+            self.skip_lookup(links);
+        } else {
+            links.mark(self.directory, Topic::Watch, &self.group);
+        }
         self.advance(links);
     }
 
