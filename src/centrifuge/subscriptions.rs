@@ -170,18 +170,19 @@ impl Subscriptions<'_> {
         let group = Group::from(&request.channel);
         let kept = Some(terms.get(&group)).filter(|terms| !terms.expiry.has_passed());
         let kept = kept.filter(|_| caller.client().is_paused(&group));
-        let room = room_for(&group, &channel, request);
-        let mut entrance = caller.client().begin_entrance(std::slice::from_ref(&room)).await?;
-        let (terms, room) = match kept {
-            Some(terms) => (terms, room),
+        let mut rooms = [room_for(&group, &channel, request)];
+        let mut entrance = caller.client().begin_entrance(&rooms).await?;
+        let terms = match kept {
+            Some(terms) => terms,
             None => {
                 let terms = self.authorize(request, origin).await?;
                 let wants_changes = channel.has_join_leave || self.may_watch(&channel, request).await?;
-                let room = with_presence(room, &channel, caller, &terms, wants_changes)?;
-                (terms, room)
+                let [room] = rooms;
+                rooms = [with_presence(room, &channel, caller, &terms, wants_changes)?];
+                terms
             }
         };
-        entrance.prepare_rooms(&[room]).await?;
+        entrance.prepare_rooms(&rooms).await?;
         let recovers_after = request.recover.then_some(request.offset);
         if request.recover && request.flag & REJECT_UNRECOVERED != 0 && !entrance.has_recovered() {
             return Err(codes::unrecoverable());

@@ -204,7 +204,7 @@
 // * A *notice* is the broadcast that follows a change of a log. That of an append carries the batch. A *hole* is a
 //   range of messages whose notice has not arrived.
 // * A *feed* is the state that a group's subscribers on one node share. Its *window* buffers the newest consecutive
-//   messages, and its *follower*, or driver, is the task that runs its reads and timers. Its *identity* is the mark and
+//   messages, and its *follower*, or driver, runs its reads and timers. Its *identity* is the mark and
 //   the last edit that it has reached.
 // * A *round* compares a node's feeds with their logs. A *checkpoint* is a partition's version at its last comparison.
 mod buffers;

@@ -134,6 +134,27 @@ async fn a_second_follow_replaces_the_first_and_nothing_outlives_the_clients() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn followed_rooms_need_no_tasks_between_their_messages() {
+    let (node, sockets) = lone_node(SocketOptions::default()).await;
+    let history = node.history("rooms").await.unwrap();
+    let (mut peer, client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+    client.follow(&history, "first", Start::Now).await.unwrap();
+    peer.events().await;
+    let tasks = alive_tasks();
+    for room in 0..50 {
+        client.follow(&history, format!("room {room}"), Start::Now).await.unwrap();
+    }
+    peer.events().await;
+    assert_eq!(alive_tasks(), tasks);
+
+    for room in 0..50 {
+        history.publish(format!("room {room}"), room.to_string()).await.unwrap();
+    }
+    assert_eq!(Vec::from_iter(peer.events().await.iter().map(number)), Vec::from_iter(0..50));
+    assert_eq!(alive_tasks(), tasks);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stalled_client_that_follows_again_and_again_queues_one_first_event() {
     let (node, sockets) = lone_node(SocketOptions::default()).await;
     let history = node.history("rooms").await.unwrap();

@@ -7,6 +7,8 @@ mod watched;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use smol_str::SmolStr;
+
 use self::audience::Viewer;
 use self::watched::WatchedRoom;
 pub(super) use self::watched::WatchedRooms;
@@ -113,7 +115,7 @@ impl Drop for NewEntry {
 
 /// A client's presence entry. It is shared, so that it can be updated outside the client's lock.
 pub(super) struct OwnEntry {
-    key: Box<str>,
+    key: SmolStr,
     number: u64,
     tracked: Mutex<Option<Tracked>>,
     /// For the largest metadata that the entry has had.

@@ -16,7 +16,7 @@ use crate::node::Time;
 use crate::types::Group;
 use crate::websocket::SocketOptions;
 
-/// The way into one client's queue. It can neither read the client's input nor close its connection.
+/// The way into one client's queue.
 pub(in crate::websocket) struct Intake<'a, G> {
     pub(super) rooms: &'a mut Rooms<G>,
     pub(super) output: &'a mut Output,

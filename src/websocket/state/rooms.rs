@@ -64,7 +64,7 @@ pub(crate) struct Room<G> {
     /// True while the room's follower of a history is catching up.
     pub(super) is_behind: bool,
     /// The number of calls that are entering the room.
-    calls: usize,
+    calls: u32,
     /// True once such a call has succeeded.
     is_entered: bool,
     pub(crate) guards: G,
