@@ -306,7 +306,7 @@ async fn a_list_of_a_room_that_is_watched_and_on_all_nodes_takes_one_round_trip(
             entries.push(node.track(&room, "ada", "").await.unwrap());
         }
         let _watcher = nodes[0].presence(&room).watch().await.unwrap();
-        sleep(Duration::from_secs(1)).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
         let start = tokio::time::Instant::now();
         assert_eq!(nodes[0].presence(&room).list().await.unwrap().entries.len(), 3);
         assert!(start.elapsed() < 3 * LATENCY, "{room}: {:?}", start.elapsed());
