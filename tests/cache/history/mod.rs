@@ -388,3 +388,15 @@ async fn cancelling_dropping_and_stopping_leave_nothing_behind() {
     assert_eq!(b.publish("g", "x").await, Err(CacheError::Stopped.into()));
     assert!(!b.subscribe("g", Start::Now).await.unwrap_err().is_retryable());
 }
+
+// Catches: a feed that only its task can close, although an idle one has none.
+#[test]
+fn an_idle_subscription_ends_with_its_runtime() {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let (_network, _nodes, [history, ..]) = runtime.block_on(open("h"));
+    let mut subscription = runtime.block_on(history.subscribe("room", Start::Now)).unwrap();
+    assert_eq!(runtime.block_on(items(&mut subscription)), "");
+    drop(runtime);
+    assert!(matches!(subscription.recv().now_or_never(), Some(None)));
+}
