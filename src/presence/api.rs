@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use futures_core::Stream;
 
-use super::driver::{command, poll, release, wait};
+use super::driver::{begin, command, poll, release, wait};
 use super::node::Removal;
 use super::queries::until_answered;
 use super::types::{
@@ -18,7 +18,7 @@ use crate::driver::Driver;
 use crate::driver::missing::add_absent_nodes;
 use crate::muster::Muster;
 use crate::runtime::coop;
-use crate::types::Group;
+use crate::types::{Group, NodeId};
 
 /// # Presence, history, actors and caches
 ///
@@ -256,8 +256,8 @@ impl Presence {
         let group = &self.group;
         let delay = options.checked_delay()?;
         let driver = self.discovered_driver().await?;
-        let number = command(&driver, |node| node.watch(group, delay))?;
-        let watcher = Watcher { driver: self.driver.clone(), group: group.clone(), number };
+        let (number, unasked) = begin(&driver, |node| node.watch(group, delay))?;
+        let watcher = Watcher { driver: self.driver.clone(), group: group.clone(), number, unasked };
         until_started(&driver, group, number).await?;
         // Fetches the entries whose leave other nodes still delay. This follows the wait above, so that those nodes
         // have seen the leaves that this node's snapshot reflects.
@@ -284,6 +284,8 @@ pub struct Watcher {
     pub(super) driver: Weak<Driver>,
     group: Group,
     pub(super) number: u64,
+    /// The nodes that were out of reach when the watcher began, until its first snapshot has named them.
+    unasked: Vec<NodeId>,
 }
 
 impl Watcher {
@@ -304,7 +306,7 @@ impl Watcher {
     pub fn try_recv(&mut self) -> Option<PresenceEvent> {
         let driver = self.driver.upgrade()?;
         let polled = command(&driver, |node| node.poll_event(&self.group, self.number)).ok()?;
-        polled.map(|event| with_absent_nodes(&driver, event))
+        polled.map(|event| self.with_absent_nodes(&driver, event))
     }
 
     fn first_snapshot(mut self) -> Result<Snapshot, PresenceError> {
@@ -319,30 +321,32 @@ impl Watcher {
         let driver = self.driver.upgrade().ok_or(PresenceError::Stopped)?;
         let count = command(&driver, |node| node.count(&self.group, self.number))?;
         let mut count = count.ok_or(PresenceError::Stopped)?;
+        count.missing.extend_from_slice(&self.unasked);
         add_absent_nodes(&driver, &mut count.missing);
         Ok(count)
+    }
+
+    /// Adds the nodes that have vanished, and may still be running, to a snapshot's `missing`. The presence protocol knows
+    /// only the nodes that it or a peer is connected to.
+    fn with_absent_nodes(&mut self, driver: &Driver, mut event: PresenceEvent) -> PresenceEvent {
+        if let PresenceEvent::Snapshot(snapshot) = &mut event {
+            snapshot.missing.extend(std::mem::take(&mut self.unasked));
+            add_absent_nodes(driver, &mut snapshot.missing);
+        }
+        event
     }
 }
 
 impl Stream for Watcher {
     type Item = PresenceEvent;
 
-    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<PresenceEvent>> {
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<PresenceEvent>> {
         let Some(driver) = self.driver.upgrade() else { return Poll::Ready(None) };
         let event = coop::poll_next(context, |context| {
             poll(&driver, self.number, context, |node| node.poll_event(&self.group, self.number))
         });
-        event.map(|event| Some(with_absent_nodes(&driver, event.ok()?)))
+        event.map(|event| Some(self.with_absent_nodes(&driver, event.ok()?)))
     }
-}
-
-/// Adds the nodes that have vanished, and may still be running, to a snapshot's `missing`. The presence protocol knows
-/// only the nodes that it or a peer is connected to.
-fn with_absent_nodes(driver: &Driver, mut event: PresenceEvent) -> PresenceEvent {
-    if let PresenceEvent::Snapshot(snapshot) = &mut event {
-        add_absent_nodes(driver, &mut snapshot.missing);
-    }
-    event
 }
 
 impl Drop for Watcher {

@@ -20,12 +20,13 @@ use super::node::message::Batch;
 use super::node::{Effect, LinkId, Node, Settings, link_id};
 use super::types::PresenceError;
 use crate::driver::extension::{Extension, IncomingCall, Served};
+use crate::driver::missing::add_absent_nodes;
 use crate::driver::session::Session;
 use crate::driver::{Driver, calls};
 use crate::runtime::bounded_yield::BoundedYield;
 use crate::runtime::sync::Mutex;
 use crate::transport::Cork;
-use crate::types::{Lane, Peer, VecMap, VisitGroups};
+use crate::types::{Lane, NodeId, Peer, VecMap, VisitGroups};
 use crate::wire::WireError;
 use crate::wire::calls::{Declined, Service};
 
@@ -85,12 +86,15 @@ impl State {
         sender.is_some_and(|sender| *sender.unanswered.lock().get_or_insert(call) == call)
     }
 
+    /// The scope counts a returning peer before presence has its link. Until then, a count would miss its entries.
+    fn lacks_link(&self, driver: &Driver, peer: &Peer) -> bool {
+        self.senders.get(&link_id(peer)).is_none()
+            && driver.session(peer).is_some_and(|session| session.capabilities().has_presence())
+    }
+
     /// Tells the node its side of a split. It is read under the lock, so that no thread can apply an older one.
     fn update_side(&mut self, driver: &Driver) {
-        // The scope counts a returning peer before presence has its link. Until then, a count would miss its entries.
-        let lacks_link = |session: &Arc<Session>| {
-            session.capabilities().has_presence() && self.senders.get(&link_id(&session.peer)).is_none()
-        };
+        let lacks_link = |session: &Arc<Session>| self.lacks_link(driver, &session.peer);
         // The view drops a peer a round trip after its link. Until then, the side is not known.
         let me = driver.node.me();
         let is_lost = |peer: &Peer| peer != me && driver.session(peer).is_none();
@@ -166,6 +170,25 @@ fn update<R>(driver: &Driver, act: impl FnOnce(&mut State) -> R) -> Result<R, Pr
 /// Runs a command of the application.
 pub(super) fn command<R>(driver: &Driver, act: impl FnOnce(&mut Node) -> R) -> Result<R, PresenceError> {
     update(driver, |state| state.command(act))?
+}
+
+/// Runs a command that begins a round or a query. Also returns the nodes that it cannot ask. They may return before it
+/// ends, and its result must name them all the same.
+pub(super) fn begin<R>(
+    driver: &Driver,
+    act: impl FnOnce(&mut Node) -> R,
+) -> Result<(R, Vec<NodeId>), PresenceError> {
+    let mut unasked = Vec::new();
+    add_absent_nodes(driver, &mut unasked);
+    update(driver, |state| {
+        // A peer stops being absent just before it gets its link.
+        for connected in driver.node.published().connected.iter() {
+            if state.lacks_link(driver, &connected.peer) {
+                unasked.push(connected.peer.node.clone());
+            }
+        }
+        Ok((state.command(act)?, unasked))
+    })?
 }
 
 /// Runs the command that removes the entry or watcher `number`. Does nothing after the scope has stopped.

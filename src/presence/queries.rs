@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use futures_core::Stream;
 
 use super::api::{Presence, checked_key, until_discovered};
-use super::driver::{command, poll, release, wait};
+use super::driver::{begin, command, poll, release, wait};
 use super::node::message::Question;
 use super::node::{Node, Outcome};
 use super::types::{Entry, EntryCount, GroupEvent, PresenceError, Snapshot, WatchOptions};
@@ -84,9 +84,9 @@ impl Presence {
     /// as missing.
     async fn ask(&self, question: Question) -> Result<Outcome, PresenceError> {
         let driver = self.discovered_driver().await?;
-        let query = command(&driver, |node| node.query(&self.group, question))?;
+        let (query, unasked) = begin(&driver, |node| node.query(&self.group, question))?;
         let mut outcome = OpenQuery { driver: &driver, query }.outcome().await?;
-        outcome.missing.extend(driver.absent_peers().into_iter().map(|peer| peer.node));
+        outcome.missing.extend(driver.absent_peers().into_iter().map(|peer| peer.node).chain(unasked));
         Ok(outcome)
     }
 }

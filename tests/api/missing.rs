@@ -98,3 +98,41 @@ async fn a_node_that_refuses_dials_is_missing_only_outside_the_majority() {
     assert_missing(&a, &[]).await;
     assert_missing(&c, &["a", "b"]).await;
 }
+
+// Catches: a call that begins before a node returns, does not ask it, and no longer finds it absent at its end
+#[cfg(feature = "presence")]
+#[tokio::test(start_paused = true)]
+async fn a_presence_call_during_a_heal_has_a_nodes_entries_or_names_it() {
+    const MILLISECOND: Duration = Duration::from_millis(1);
+    let network = Network::new();
+    network.rule("*", "*", muster_router::transport::memory::Fault::Delay(5 * MILLISECOND..6 * MILLISECOND));
+    let [a, _b, c] = cluster(&network, ["a", "b", "c"]).await;
+    let mut entries = Vec::new();
+    for room in 0..6 {
+        entries.push(c.track(format!("room {room}"), "ada", "").await.unwrap());
+    }
+    network.cut("a", "c");
+    sleep(5 * SECOND).await;
+    network.heal("a", "c");
+    let mut calls = tokio::task::JoinSet::new();
+    for _ in 0..500 {
+        for entry in &entries {
+            let room = a.presence(entry.group().clone());
+            calls.spawn(async move {
+                let (list, count, get, total) =
+                    tokio::try_join!(room.list(), room.count(), room.get("ada"), room.count_entries())
+                        .unwrap();
+                [
+                    (list.entries.len(), list.missing),
+                    (count.entries, count.missing),
+                    (get.entries.len(), get.missing),
+                    (total.entries, total.missing),
+                ]
+            });
+        }
+        sleep(MILLISECOND).await;
+    }
+    let results = calls.join_all().await.concat();
+    assert!(results.contains(&(0, vec![node_id("c")])) && results.contains(&(1, vec![])), "no heal was seen");
+    assert_eq!(results.iter().filter(|(entries, missing)| *entries == 0 && missing.is_empty()).count(), 0);
+}
