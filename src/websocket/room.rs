@@ -78,8 +78,8 @@ impl Room {
         self
     }
 
-    /// Adds the group's presence list and its changes, or its count if the list has more than 1,000 entries when the
-    /// client enters. A room whose clients all get the list costs the square of its size.
+    /// Adds the group's presence list and its changes, or its count if the client's first list would have more than
+    /// 1,000 entries. A room whose clients all get the list costs the square of its size.
     #[cfg(feature = "presence")]
     pub fn watch(self) -> Self {
         self.watch_up_to(MAX_LIST_ENTRIES)
