@@ -58,6 +58,8 @@ const RANKS_PER_DOUBLING: u64 = 16;
 const RESERVE_DIVISOR: u64 = 8;
 /// The reserve of the expired logs is at most the partition's share of `max_memory` divided by this.
 const EXPIRED_RESERVE_DIVISOR: u64 = 16;
+/// The reserve of the fresh logs is this many times as large.
+const FRESH_RESERVE_FACTOR: u64 = 4;
 /// A census is outdated once the store's size has changed by its former size divided by this.
 const DRIFT_DIVISOR: u64 = 32;
 /// It is also outdated at this age, because a log can expire without any change of the store.
@@ -534,17 +536,23 @@ impl<'a> Ranking<'a> {
     }
 }
 
-/// Returns the amount by which the expired logs exceed their reserve, and the keys of all their records.
+/// Returns the amount by which the expired and the fresh logs exceed their reserves, and the keys among which to choose.
 fn expired_beyond_reserve(store: &Store, order: Order, now: Duration) -> (Amount, Vec<&[u8]>) {
     let mut excess = Amount::default();
     let mut keys = Vec::new();
-    let Order { reserve_bits } = order;
-    let mut total = 0;
-    for (key, bytes) in expired::records(store, now) {
-        keys.push(key);
-        total += bytes;
-        if total > 1 << reserve_bits {
-            excess.add_record(bytes);
+    let reserve = 1 << order.reserve_bits;
+    let (fresh, old): (Vec<_>, Vec<_>) = expired::records(store, now).into_iter().partition(|it| it.is_fresh);
+    let fresh_reserve = FRESH_RESERVE_FACTOR * reserve;
+    for (records, reserve) in [(old, reserve), (fresh, fresh_reserve)] {
+        let mut total = 0;
+        for record in &records {
+            total += record.bytes;
+            if total > reserve {
+                excess.add_record(record.bytes);
+            }
+        }
+        if total > reserve {
+            keys.extend(records.iter().map(|record| record.key));
         }
     }
     (excess, keys)

@@ -3,6 +3,9 @@
 //! A log has expired once nothing but its head and the records of its clears is left, and its last write is older than
 //! `max_age`. Those records stay for another [`HEAD_TTL`], only so that a reader who resumes needs no reset. No retry
 //! needs them, because the writers' records and the idempotency keys have expired too.
+//!
+//! A log that has only been read is *fresh* for its first minutes. Anyone who may subscribe can create such logs, so
+//! beyond a larger reserve of their own, they count as expired too.
 
 use std::time::Duration;
 
@@ -19,15 +22,21 @@ pub(super) fn is_old_head(key: &[u8], deadline: Option<Duration>, now: Duration)
     is_head && deadline.is_some_and(|end| end <= now.saturating_add(HEAD_TTL))
 }
 
-/// Returns the keys of the expired logs' records, with the bytes of each.
-pub(super) fn records(store: &Store, now: Duration) -> Vec<(&[u8], u64)> {
+/// A record of an expired or a fresh log.
+pub(super) struct Lingering<'a> {
+    pub(super) key: &'a [u8],
+    pub(super) bytes: u64,
+    pub(super) is_fresh: bool,
+}
+
+pub(super) fn records(store: &Store, now: Duration) -> Vec<Lingering<'_>> {
     let mut lingering = Vec::new();
     let mut live_logs = Vec::new();
     for (pair, bytes) in store.sized_pairs() {
         let Some((log, lifetime)) = lingering_lifetime(&pair) else { continue };
         let is_lingering = |lifetime| pair.deadline.is_some_and(|end| end <= now.saturating_add(lifetime));
-        if lifetime.is_some_and(is_lingering) {
-            lingering.push((log, pair.key, bytes));
+        if let Some(lifetime) = lifetime.filter(|_| is_lingering(HEAD_TTL)) {
+            lingering.push((log, Lingering { key: pair.key, bytes, is_fresh: !is_lingering(lifetime) }));
         } else if live_logs.last() != Some(&log) {
             live_logs.push(log);
         }
@@ -36,8 +45,8 @@ pub(super) fn records(store: &Store, now: Duration) -> Vec<(&[u8], u64)> {
         return Vec::new();
     }
     let live_logs = VecSet::from_iter(live_logs);
-    lingering.retain(|(log, ..)| !live_logs.contains(log));
-    lingering.into_iter().map(|(_, key, bytes)| (key, bytes)).collect()
+    lingering.retain(|(log, _)| !live_logs.contains(log));
+    lingering.into_iter().map(|(_, record)| record).collect()
 }
 
 /// Returns a record's log, and the time by which the record outlasts the log's expiry, if it does.
