@@ -43,7 +43,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The memory of a follower that is catching up.
 const FOLLOWER_BYTES: usize = 1536;
 /// The memory of a dispatcher with its empty feed.
-const DISPATCHER_BYTES: usize = 6 << 10;
+const DISPATCHER_BYTES: usize = 3 << 10;
 
 /// The [address](History::address) of a history, and a group.
 type DispatcherKey = (usize, Group);

@@ -25,7 +25,7 @@ use crate::types::Group;
 const VIEWER_BYTES: usize = 128;
 const ENTRY_BYTES: usize = 1536;
 /// The memory of a watched room with its watcher.
-const WATCHED_ROOM_BYTES: usize = 3 << 10;
+const WATCHED_ROOM_BYTES: usize = 2 << 10;
 
 /// The part of a room's presence that a client gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
