@@ -21,8 +21,9 @@ use crate::config::ConfigError;
 use crate::muster::Muster;
 use crate::runtime::coop;
 
-/// The longest time between the stops of two clients, so that a server with few of them stops quickly.
-const MAX_STOP_STEP: Duration = Duration::from_millis(100);
+/// The time between two batches of a stop. The clients of a batch share the wake-ups and the frames between nodes that
+/// their leaving causes. No batch is empty, so a server with few clients stops quickly.
+const STOP_STEP: Duration = Duration::from_millis(100);
 
 /// Serves the WebSocket clients of one node. See the [module documentation](super).
 ///
@@ -153,10 +154,10 @@ impl Sockets {
     /// Refuses new clients, closes the others with code 1012, and waits for their handlers. Call it before
     /// [`Muster::graceful_shutdown`].
     ///
-    /// The clients are stopped one after another, over [`spread`](SocketOptions::spread) or half of `timeout`, whichever
-    /// is less. Each handler receives the messages that have arrived and then `None`. Its client is closed when it
-    /// returns, or 2 s later at most, so a running publish is finished and confirmed. A client that was closing
-    /// already gets code 1012 too, unless it takes its queued frames within those 2 s.
+    /// The clients are stopped in equal batches, 100 ms apart, over [`spread`](SocketOptions::spread) or half of
+    /// `timeout`, whichever is less. Each handler receives the messages that have arrived and then `None`. Its client is
+    /// closed when it returns, or 2 s later at most, so a running publish is finished and confirmed. A client that was
+    /// closing already gets code 1012 too, unless it takes its queued frames within those 2 s.
     ///
     /// # Errors
     /// Returns [`StopTimeout`] if handlers are still running after `timeout`.
@@ -186,15 +187,18 @@ impl Sockets {
 
     async fn stop_clients(&self, spread: Duration) {
         let connections = self.layer.admission.connections();
-        let step = MAX_STOP_STEP.min(spread / u32::try_from(connections.len()).unwrap_or(u32::MAX).max(1));
-        let mut due = tokio::time::Instant::now();
-        for connection in connections {
+        let count = connections.len() as u128;
+        let batches = count.min(spread.as_millis() / STOP_STEP.as_millis());
+        let start = tokio::time::Instant::now();
+        for (index, connection) in (0..).zip(connections) {
+            // `spread` is at most a day, so the number fits.
+            let batch = (index * batches / count) as u32;
+            let due = start + batch * STOP_STEP;
             if due > tokio::time::Instant::now() {
                 tokio::time::sleep_until(due).await;
             }
             let now = self.layer.now();
             connection.update(|state, _| state.stop(now));
-            due += step;
             coop::spend().await;
         }
     }

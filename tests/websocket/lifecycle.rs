@@ -291,6 +291,35 @@ async fn a_stop_is_spread_and_confirms_the_running_publishes() {
     assert_eq!(stored.messages.len(), confirmed);
 }
 
+// Catches: a wake-up for each client, a batch that takes more than its share, and a slow stop of few clients.
+#[tokio::test(start_paused = true)]
+async fn a_stop_closes_its_clients_in_equal_batches() {
+    for (count, spread, batches) in [(1, 3000, 1), (7, 3000, 7), (31, 3000, 30), (600, 3000, 30), (40, 0, 1)]
+    {
+        let (_node, sockets) = lone_node(SocketOptions::default().spread(millis(spread))).await;
+        let start = Instant::now() + secs(1);
+        let mut clients = Vec::new();
+        for _ in 0..count {
+            let mut peer = Peer::served_by(&sockets, SMALL_BUFFER, async |mut client| {
+                while client.recv().await.is_some() {}
+                Ok(())
+            });
+            clients.push(tokio::spawn(async move { (peer.close_code().await, start.elapsed()) }));
+        }
+        tokio::time::sleep_until(start).await;
+        sockets.stop(secs(10)).await.unwrap();
+
+        let mut sizes = std::collections::BTreeMap::<_, usize>::new();
+        for client in clients {
+            let (code, closed_at) = client.await.unwrap();
+            assert_eq!(code, 1012);
+            *sizes.entry(closed_at.as_millis() as usize).or_default() += 1;
+        }
+        assert!(sizes.keys().copied().eq((0..batches).map(|batch| 100 * batch)), "{count}: {sizes:?}");
+        assert!(sizes.values().all(|size| *size <= usize::div_ceil(count, batches)), "{count}: {sizes:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_stop_reports_a_handler_that_does_not_end_and_closes_its_client() {
     let (_node, sockets) = lone_node(SocketOptions::default()).await;
