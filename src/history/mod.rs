@@ -133,9 +133,9 @@
 //! At `max_memory`, a node evicts in this order, on all replicas:
 //!
 //! 1. **Expired groups**, which have had no publish or removal for `max_age` and for ten minutes, and have no idempotency
-//!    key or record of a removal left. A group that has only been read expires after ten minutes, or sooner while such
-//!    groups take more than a quarter of `max_memory`. The ones in most use, such as those with subscribers, stay in up to
-//!    a sixteenth of it. Resuming in one of the others gives `Lost`, and so does following it.
+//!    key or record of a removal left. A group that has only been read expires after ten minutes, or sooner, so that such
+//!    groups take at most a sixteenth of `max_memory`. The expired groups in most use, such as those with subscribers,
+//!    stay in another sixteenth. Resuming in one of the others gives `Lost`, and so does following it.
 //! 2. **The oldest messages of the largest groups**, until each group has only its newest message. This step spares
 //!    the groups with one message or none. While those take more than half of the memory, the next two steps apply to
 //!    them alone, so that a flood of new groups cannot empty the others.

@@ -318,14 +318,21 @@ async fn a_flood_of_new_groups_leaves_other_rooms_their_messages() {
     }
 }
 
-// Catches: the heads that reads create, which take the memory of messages for as long as they are new.
+// Catches: the heads that reads create, which take more of the messages' memory than their small reserve.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_flood_of_subscriptions_to_empty_groups_evicts_no_message() {
-    for limits in [[LIMIT; 3], [LIMIT, 100 * LIMIT, 100 * LIMIT]] {
+    for limits in [[4 * LIMIT; 3], [4 * LIMIT, 100 * LIMIT, 100 * LIMIT]] {
         let (_network, _nodes, all) = open_with(limits).await;
         let chats = rooms(0..30);
-        publish_to_each(&all[0], &chats, 20_000).await;
+        let is_nearly_full =
+            |history: &History| history.stats().memory_bytes >= history.config().max_memory / 100 * 85;
+        let mut count = 0;
+        while !all.iter().any(is_nearly_full) {
+            publish_to_each(&all[0], &chats, 8000).await;
+            count += 1;
+            sleep(10 * SECOND).await;
+        }
         let flooded = Vec::from_iter((0..8000).map(|number| format!("{number:0500}")));
         for batch in flooded.chunks(10) {
             join_all(batch.iter().map(|room| all[1].subscribe(room, Start::Now).map(Result::unwrap))).await;
@@ -334,11 +341,7 @@ async fn a_flood_of_subscriptions_to_empty_groups_evicts_no_message() {
         assert_bounded(&all).await;
         assert!(all[0].stats().evictions > 0);
         for room in &chats {
-            assert_eq!(
-                all[2].read(room, Start::Last(1), 1).await.unwrap().messages.len(),
-                1,
-                "{room}, {limits:?}"
-            );
+            assert_eq!(retained(&all[2], room, count).await, count, "{room}, {limits:?}");
         }
     }
 }

@@ -56,10 +56,9 @@ const SMALL_LOG_BYTES: u64 = 1 << 10;
 const RANKS_PER_DOUBLING: u64 = 16;
 /// A reserve is the size of the partition's records of the last rank, divided by this.
 const RESERVE_DIVISOR: u64 = 8;
-/// The reserve of the expired logs is at most the partition's share of `max_memory` divided by this.
+/// The reserve of the expired logs is at most the partition's share of `max_memory` divided by this. The fresh logs have
+/// another of that size.
 const EXPIRED_RESERVE_DIVISOR: u64 = 16;
-/// The reserve of the fresh logs is this many times as large.
-const FRESH_RESERVE_FACTOR: u64 = 4;
 /// A census is outdated once the store's size has changed by its former size divided by this.
 const DRIFT_DIVISOR: u64 = 32;
 /// It is also outdated at this age, because a log can expire without any change of the store.
@@ -542,8 +541,7 @@ fn expired_beyond_reserve(store: &Store, order: Order, now: Duration) -> (Amount
     let mut keys = Vec::new();
     let reserve = 1 << order.reserve_bits;
     let (fresh, old): (Vec<_>, Vec<_>) = expired::records(store, now).into_iter().partition(|it| it.is_fresh);
-    let fresh_reserve = FRESH_RESERVE_FACTOR * reserve;
-    for (records, reserve) in [(old, reserve), (fresh, fresh_reserve)] {
+    for records in [old, fresh] {
         let mut total = 0;
         for record in &records {
             total += record.bytes;

@@ -5,7 +5,7 @@
 //! needs them, because the writers' records and the idempotency keys have expired too.
 //!
 //! A log that has only been read is *fresh* for its first minutes. Anyone who may subscribe can create such logs, so
-//! beyond a larger reserve of their own, they count as expired too.
+//! beyond a reserve of their own, they count as expired too.
 
 use std::time::Duration;
 
