@@ -3,6 +3,13 @@
 /// The start of the name of every cache that holds logs.
 const LOGS_PREFIX: &str = "muster.history/";
 
+/// Returns `true` for the key of the head that a read writes for a log that has none. Each store counts those records.
+pub(crate) fn is_empty_head(key: &[u8]) -> bool {
+    /// The encoding of a head's slot without an epoch, which follows the log's name.
+    const SLOT: &[u8] = &[3, 0];
+    key.ends_with(SLOT) && matches!(postcard::take_from_bytes::<(bool, &[u8])>(key), Ok(((true, _), SLOT)))
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CacheKind {
     /// Independent records, which are evicted and merged key by key.

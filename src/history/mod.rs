@@ -133,9 +133,8 @@
 //! At `max_memory`, a node evicts in this order, on all replicas:
 //!
 //! 1. **Expired groups**, which have had no publish or removal for `max_age` and for ten minutes, and have no idempotency
-//!    key or record of a removal left. A group that has only been read expires after ten minutes, or sooner, so that such
-//!    groups take at most a sixteenth of `max_memory`. The expired groups in most use, such as those with subscribers,
-//!    stay in another sixteenth. Resuming in one of the others gives `Lost`, and so does following it.
+//!    key or record of a removal left. Those in most use, such as the ones with subscribers, stay in up to a sixteenth of
+//!    `max_memory`. Resuming in one of the others gives `Lost`, and so does following it.
 //! 2. **The oldest messages of the largest groups**, until each group has only its newest message. This step spares
 //!    the groups with one message or none. While those take more than half of the memory, the next two steps apply to
 //!    them alone, so that a flood of new groups cannot empty the others.
@@ -143,6 +142,11 @@
 //! 4. **Whole groups**, once the remaining messages take less than an eighth as much memory as they do. The records of
 //!    removals and clears go with those. The latest ones that the other side of a split may need stay, in up to a
 //!    quarter of that memory for each kind. If a side has more of them, the heal can restore the earlier ones' messages.
+//!
+//! **Groups that have only been read** or subscribed to take no memory from the others, so they cause none of these
+//! evictions. Up to a sixteenth of `max_memory` is set aside for them, which by default holds about 60,000 with short
+//! names in the whole cluster. More of them can use the node's free memory. When there is none, those in least use are
+//! evicted. They had no message to lose, but following or resuming in one gives `Lost`.
 //!
 //! **Idempotency keys** are not evicted, and neither is the head of a group that has one. A key takes about 250 bytes,
 //! plus twice its own length and that of the group's name. Once they take three quarters of a full node, the node's

@@ -243,6 +243,15 @@ impl Replica {
         either!(self, replica => replica.heap_bytes())
     }
 
+    pub(super) fn empty_head_bytes(&self) -> u64 {
+        match self {
+            Replica::Plain(replica) => replica.empty_head_bytes(),
+            // No history is `Strong`.
+            #[cfg(feature = "consensus")]
+            Replica::Strong(_) => 0,
+        }
+    }
+
     pub(super) fn check_invariants(&self) -> Result<(), String> {
         either!(self, replica => replica.check_invariants())
     }

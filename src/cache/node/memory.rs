@@ -14,6 +14,8 @@
 //!   soon as all owners have it, and keeps its logs short.
 //! * **Memory that is about to be freed is no demand**: those tombstones, and the records whose eviction has
 //!   been requested. Otherwise the shard would keep evicting while it waits for other nodes.
+//! * **The [empty heads](empty_heads) of a history count as their reserve**, whatever their size, so they cause no
+//!   eviction of other records. What they take beyond it is the *surplus*, which the driver adds up separately.
 
 use std::time::Duration;
 
@@ -25,12 +27,14 @@ use super::tagged::Message;
 use super::uses::UseReports;
 use crate::cache::config::{PARTITION_BYTES, WriteMode};
 use crate::cache::kind::CacheKind;
+use crate::cache::operation::log::empty_heads;
 use crate::cache::operation::log::eviction::{
     self, Census, Histogram, Level, Order, Request, Selection, WireRequest,
 };
 use crate::cache::operation::{WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::OwnerState;
+use crate::cache::replica::{Context, OwnerState};
+use crate::cache::term::Term;
 use crate::transport::Lane;
 use crate::types::Peer;
 
@@ -135,6 +139,9 @@ struct Account {
     ignored: u8,
     /// Set in a history, from a survey until the next eviction.
     census: Option<Box<Census>>,
+    /// The bytes of the empty heads beyond their reserve, or 0 while their eviction is requested.
+    surplus: u64,
+    surplus_requested: Option<Requested>,
 }
 
 /// The memory state of a shard.
@@ -144,6 +151,8 @@ pub(super) struct Memory {
     accounts: Vec<Account>,
     /// The sum of the accounts' demands.
     demand: u64,
+    /// The sum of the accounts' surpluses.
+    surplus: u64,
     /// The number of accounts whose replica is held.
     held: u64,
     /// The end of the pressure, if there is any.
@@ -191,10 +200,14 @@ fn request_key_refusal(index: usize, now: Duration, shared: &mut Shared) {
     if primary == shared.settings.me {
         refuse_keys(index, now, shared);
     } else if is_held && shared.peers().is_up(&primary) {
-        let request = WireRequest::new(Request::RefuseKeys, Order::of(&shared.settings.config));
-        let trim = Trim { partition: shared.replicas.partition_at(index), request };
-        shared.send(primary, Lane::Control, Message::Trim(trim));
+        send_trim(primary, index, Request::RefuseKeys, shared);
     }
+}
+
+fn send_trim(primary: Peer, index: usize, request: Request, shared: &mut Shared) {
+    let request = WireRequest::new(request, Order::of(&shared.settings.config));
+    let trim = Trim { partition: shared.replicas.partition_at(index), request };
+    shared.send(primary, Lane::Control, Message::Trim(trim));
 }
 
 fn refuse_keys(index: usize, now: Duration, shared: &mut Shared) {
@@ -209,6 +222,11 @@ impl Memory {
     /// Returns the heap bytes that the replicas need once their evictions in progress are complete.
     pub(super) fn demand(&self) -> u64 {
         self.demand
+    }
+
+    /// Returns the bytes that empty heads take beyond their reserves, unless their eviction is in progress.
+    pub(super) fn surplus(&self) -> u64 {
+        self.surplus
     }
 
     /// Returns the number of replicas that share the demand.
@@ -257,10 +275,19 @@ impl Memory {
             leaving += store.tombstone_heap_bytes();
         }
         let census_bytes = account.census.as_deref().map_or(0, Census::heap_bytes);
-        let demand = replica.heap_bytes().saturating_sub(leaving) + census_bytes;
+        let is_held = replica.state() != OwnerState::Absent;
+        let (empty, reserve) = if is_held && shared.settings.kind == CacheKind::Logs {
+            (empty_heads::charge(replica.empty_head_bytes()), Order::of(&shared.settings.config).reserve())
+        } else {
+            (0, 0)
+        };
+        let demand = replica.heap_bytes().saturating_sub(leaving + empty) + reserve + census_bytes;
         self.demand = self.demand - account.demand + demand;
         account.demand = demand;
-        let is_held = replica.state() != OwnerState::Absent;
+        account.surplus_requested.take_if(|request| request.has_ended(store.removals(), now));
+        let surplus = if account.surplus_requested.is_some() { 0 } else { empty.saturating_sub(reserve) };
+        self.surplus = self.surplus - account.surplus + surplus;
+        account.surplus = surplus;
         self.held = self.held + u64::from(is_held) - u64::from(account.is_held);
         account.is_held = is_held;
     }
@@ -345,6 +372,50 @@ impl Memory {
         Some(())
     }
 
+    /// Implements [`CacheNode::evict_empty_heads`](super::CacheNode::evict_empty_heads).
+    pub(super) fn evict_empty_heads(
+        &mut self,
+        now: Duration,
+        shared: &mut Shared,
+        uses: &mut UseReports,
+    ) -> bool {
+        let mut progress = false;
+        for index in 0..shared.replicas.len() {
+            if self.request_surplus(index, now, shared).is_some() {
+                self.account(index, now, shared, uses);
+                progress = true;
+            }
+        }
+        progress
+    }
+
+    /// Has the primary evict some of a replica's empty heads. Returns `None` if there is no surplus, or it cannot now.
+    fn request_surplus(&mut self, index: usize, now: Duration, shared: &mut Shared) -> Option<()> {
+        let account = self.accounts.get_mut(index).filter(|account| account.surplus > 0)?;
+        let replica = shared.replicas.get(index)?;
+        let primary = replica.config()?.epoch.primary.clone();
+        if !can_evict(&primary, replica, shared) {
+            return None;
+        }
+        let removals = replica.store().removals();
+        let until = now.saturating_add(PRESSURE);
+        account.surplus_requested = Some(Requested { bytes: account.surplus, removals, margin: 0, until });
+        self.begin_pressure(now, shared);
+        let order = Order::of(&shared.settings.config);
+        if primary == shared.settings.me {
+            self.evict_surplus(index, order, now, shared);
+        } else {
+            send_trim(primary, index, Request::EvictEmptyHeads, shared);
+        }
+        Some(())
+    }
+
+    fn evict_surplus(&mut self, index: usize, order: Order, now: Duration, shared: &mut Shared) {
+        self.delete_planned(index, now, shared, |replica, _| {
+            Some(empty_heads::plan(replica.store_mut()?, order, MAX_EVICTION_BYTES))
+        });
+    }
+
     /// Adds the records of a history's replicas to `histogram`. Those that cannot be evicted now count too, or smaller
     /// groups would lose messages in their place.
     pub(super) fn survey_logs(
@@ -416,9 +487,7 @@ impl Memory {
                 self.withdraw_request(index);
             }
         } else {
-            let partition = shared.replicas.partition_at(index);
-            let trim = Trim { partition, request: WireRequest::new(Request::Evict(selection), order) };
-            shared.send(primary, Lane::Control, Message::Trim(trim));
+            send_trim(primary, index, Request::Evict(selection), shared);
         }
         Some(())
     }
@@ -433,6 +502,10 @@ impl Memory {
             Request::Evict(selection) => {
                 self.begin_pressure(now, shared);
                 self.evict_from(index, selection, trim.request.order(), MAX_EVICTION_BYTES, now, shared);
+            }
+            Request::EvictEmptyHeads => {
+                self.begin_pressure(now, shared);
+                self.evict_surplus(index, trim.request.order(), now, shared);
             }
             Request::RefuseKeys => refuse_keys(index, now, shared),
         }
@@ -496,15 +569,26 @@ impl Memory {
         if let Some(account) = self.accounts.get_mut(index) {
             account.census = None;
         }
+        self.delete_planned(index, now, shared, |replica, base| match base.kind {
+            CacheKind::Records => Some(replica.plan_eviction(bytes)),
+            CacheKind::Logs => {
+                Some(eviction::plan(replica.store_mut()?, selection, order, bytes, base.config, now))
+            }
+        })
+    }
+
+    /// Deletes the keys that `plan` chooses, as an eviction. Returns `false` if there are none.
+    fn delete_planned(
+        &mut self,
+        index: usize,
+        now: Duration,
+        shared: &mut Shared,
+        plan: impl FnOnce(&mut Replica, Context<'_>) -> Option<Vec<Term>>,
+    ) -> bool {
         let id = shared.next_id();
         let deadline = now.saturating_add(PRESSURE);
         let evicted = shared.with_replica(index, now, |replica, context| {
-            let keys = match context.base.kind {
-                CacheKind::Records => replica.plan_eviction(bytes),
-                CacheKind::Logs => {
-                    eviction::plan(replica.store_mut()?, selection, order, bytes, context.base.config, now)
-                }
-            };
+            let keys = plan(replica, context.base)?;
             if keys.is_empty() {
                 return None;
             }

@@ -919,6 +919,17 @@ impl CacheNode {
         progress
     }
 
+    /// Evicts some of the empty heads that exceed their reserves. Returns `false` if there are none, or they await other
+    /// nodes.
+    pub(crate) fn evict_empty_heads(&mut self, now: Duration) -> bool {
+        if self.closed {
+            return false;
+        }
+        let progress = self.memory.evict_empty_heads(now, &mut self.shared, &mut self.uses);
+        self.run_to_quiescence(now);
+        progress
+    }
+
     /// Frees the memory of a history that holds no records, and adds its records to `histogram`.
     pub(crate) fn survey_logs(&mut self, histogram: &mut Histogram, now: Duration) {
         if self.closed {

@@ -39,8 +39,8 @@ pub(super) enum Lookup {
 struct Executing {
     /// The latest send attempt, which the response must answer.
     attempt: u32,
-    /// The expiry time for its result.
-    until: Duration,
+    /// The expiry time for its result, if that is retained.
+    until: Option<Duration>,
 }
 
 /// The low watermark of the results that were evicted early.
@@ -102,8 +102,9 @@ impl ReplyCache {
         }
     }
 
-    /// Records that a write is executing, so that a resend waits for its result. The result will be kept until `until`.
-    pub(super) fn begin(&mut self, request: u64, attempt: u32, until: Duration) {
+    /// Records that a write is executing, so that a resend waits for its result. The result will be kept until `until`,
+    /// or not at all.
+    pub(super) fn begin(&mut self, request: u64, attempt: u32, until: Option<Duration>) {
         self.executing.insert(request, Executing { attempt, until });
     }
 
@@ -116,7 +117,9 @@ impl ReplyCache {
         now: Duration,
     ) -> Option<u32> {
         let Executing { attempt, until } = self.executing.remove(&request)?;
-        self.store(request, until, result, now);
+        if let Some(until) = until {
+            self.store(request, until, result, now);
+        }
         Some(attempt)
     }
 
@@ -195,7 +198,7 @@ mod tests {
     fn an_evicted_request_is_not_treated_as_new() {
         let mut reply_cache = ReplyCache::default();
         for request in 1..=MAX_RESULTS as u64 + 1 {
-            reply_cache.begin(request, 1, at(1000));
+            reply_cache.begin(request, 1, Some(at(1000)));
             assert_eq!(reply_cache.lookup(request, true, 1), Lookup::InFlight);
             reply_cache.end(request, &done(request), at(1));
         }
@@ -211,10 +214,10 @@ mod tests {
     #[test]
     fn a_request_that_failed_without_effect_is_executed_again() {
         let mut reply_cache = ReplyCache::default();
-        reply_cache.begin(1, 1, at(1000));
+        reply_cache.begin(1, 1, Some(at(1000)));
         reply_cache.end(1, &Err(CacheError::Busy), at(1));
         assert_eq!(reply_cache.lookup(1, true, 1), Lookup::New);
-        reply_cache.begin(2, 1, at(1000));
+        reply_cache.begin(2, 1, Some(at(1000)));
         reply_cache.end(2, &Err(CacheError::NotEnoughAcks { got: 1, need: 2 }), at(1));
         assert!(matches!(reply_cache.lookup(2, true, 1), Lookup::Answered(Err(_))));
     }
@@ -232,7 +235,7 @@ mod tests {
     #[test]
     fn the_response_goes_to_the_latest_attempt() {
         let mut reply_cache = ReplyCache::default();
-        reply_cache.begin(1, 1, at(1000));
+        reply_cache.begin(1, 1, Some(at(1000)));
         assert_eq!(reply_cache.lookup(1, true, 3), Lookup::InFlight);
         assert_eq!(reply_cache.lookup(1, true, 2), Lookup::InFlight);
         assert_eq!(reply_cache.end(1, &Err(CacheError::Busy), at(1)), Some(3));

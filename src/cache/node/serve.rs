@@ -252,6 +252,8 @@ impl Server {
         let deadline = now.saturating_add(timeout);
         let id = shared.next_id();
         let mode = options.write_mode;
+        // Executing the read of a log again is safe, and its result would take memory from the messages.
+        let retains_result = !matches!(&op, WriteCommand::Log(command) if command.is_read());
         let begun = shared
             .with_replica(index, now, |replica, context| replica.write(id, op, mode, deadline, context))?;
         // Keep the result beyond the origin's deadline, which is later than ours by the reserve for the
@@ -261,10 +263,13 @@ impl Server {
             Err(error) => Some(Err(shared.confirm_refusal(index, error, arrived_at))),
             Ok(Some(reply)) => {
                 let result = Ok(reply);
-                self.reply_caches.entry(from.clone()).or_default().store(request, until, &result, now);
+                if retains_result {
+                    self.reply_caches.entry(from.clone()).or_default().store(request, until, &result, now);
+                }
                 Some(result)
             }
             Ok(None) => {
+                let until = retains_result.then_some(until);
                 self.reply_caches.entry(from.clone()).or_default().begin(request, options.attempt, until);
                 self.forwarded_writes.insert(id, ForwardedWrite { origin: from.clone(), request, partition });
                 None

@@ -386,6 +386,11 @@ impl CacheNode {
         self.memory.demand() + self.overhead_bytes()
     }
 
+    /// Returns the memory that a history's empty heads take in addition to `memory_demand`.
+    pub(crate) fn memory_surplus(&self) -> u64 {
+        self.memory.surplus()
+    }
+
     /// Estimates the memory that eviction cannot free: the fixed cost of the partitions, and the retained replies.
     fn overhead_bytes(&self) -> u64 {
         memory::overhead_bytes(self.server.heap_bytes(), &self.shared)

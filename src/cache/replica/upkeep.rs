@@ -25,13 +25,19 @@ const PURGED_KEYS_DIVISOR: u64 = 32;
 impl Replica {
     /// Estimates the heap memory of the data, the log and a partly received snapshot, in bytes.
     pub(crate) fn heap_bytes(&self) -> u64 {
-        let incoming = match &self.role {
-            Role::Following(following) => following.incoming.as_ref(),
+        self.store.heap_bytes() + self.log.heap_bytes() + self.incoming_store().map_or(0, Store::heap_bytes)
+    }
+
+    /// Returns the accounted size of the empty heads in the data and in a partly received snapshot.
+    pub(crate) fn empty_head_bytes(&self) -> u64 {
+        self.store.empty_head_bytes() + self.incoming_store().map_or(0, Store::empty_head_bytes)
+    }
+
+    fn incoming_store(&self) -> Option<&Store> {
+        match &self.role {
+            Role::Following(following) => Some(&following.incoming.as_ref()?.store),
             Role::Idle | Role::Leading(_) => None,
-        };
-        self.store.heap_bytes()
-            + self.log.heap_bytes()
-            + incoming.map_or(0, |incoming| incoming.store.heap_bytes())
+        }
     }
 
     /// Removes the records whose deadline has passed.

@@ -720,6 +720,11 @@ impl Store {
         costs.all_records(&self.ledger) + keys * per_key
     }
 
+    /// Returns the part of [`Store::bytes`] that the [empty heads](super::kind::is_empty_head) of logs take.
+    pub(crate) fn empty_head_bytes(&self) -> u64 {
+        self.ledger.empty_head_bytes()
+    }
+
     /// Returns the number of records to evict, so that [`Store::record_heap_bytes`] is about `floor`.
     pub(crate) fn records_above(&self, floor: u64) -> u64 {
         let bytes = self.record_heap_bytes();

@@ -193,7 +193,7 @@ impl Slot {
     /// Adds the slot's contents to `ledger`.
     pub(super) fn count(&self, ledger: &mut Ledger) {
         match self {
-            Slot::Live { record, .. } => ledger.add_record(record.len()),
+            Slot::Live { record, .. } => ledger.add_to_set(record),
             Slot::Deleted { key, .. } => ledger.add_tombstone(key.len()),
             Slot::Bag(bag) => bag.count(ledger),
         }
@@ -202,7 +202,7 @@ impl Slot {
     /// Subtracts a set's record or tombstone from `ledger`, and returns the number of records subtracted.
     pub(super) fn discount(&self, ledger: &mut Ledger) -> u64 {
         match self {
-            Slot::Live { record, .. } => ledger.remove_record(record.len()),
+            Slot::Live { record, .. } => ledger.remove_from_set(record),
             Slot::Deleted { key, .. } => ledger.remove_tombstone(key.len()),
             Slot::Bag(_) => {}
         }

@@ -318,32 +318,97 @@ async fn a_flood_of_new_groups_leaves_other_rooms_their_messages() {
     }
 }
 
-// Catches: the heads that reads create, which take more of the messages' memory than their small reserve.
+/// Fills a history until it evicts, and returns its rooms with the offset at which they end.
+async fn fill(all: &[History]) -> (Vec<String>, u64) {
+    let chats = rooms(0..30);
+    let mut last = 0;
+    while all.iter().all(|history| history.stats().evictions == 0) {
+        publish_to_each(&all[0], &chats, 4000).await;
+        last += 1;
+        sleep(SECOND).await;
+    }
+    sleep(2 * SECOND).await;
+    (chats, last)
+}
+
+async fn subscribe_to_empty_groups(history: &History, numbers: Range<usize>, name_len: usize) {
+    let names = Vec::from_iter(numbers.map(|number| format!("{number:0name_len$}")));
+    for batch in names.chunks(20) {
+        join_all(batch.iter().map(|name| history.subscribe(name, Start::Now).map(Result::unwrap))).await;
+    }
+}
+
+// Catches: the heads that reads create, if they take any of the messages' memory or have no limit.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_flood_of_subscriptions_to_empty_groups_evicts_no_message() {
     for limits in [[4 * LIMIT; 3], [4 * LIMIT, 100 * LIMIT, 100 * LIMIT]] {
-        let (_network, _nodes, all) = open_with(limits).await;
-        let chats = rooms(0..30);
-        let is_nearly_full =
-            |history: &History| history.stats().memory_bytes >= history.config().max_memory / 100 * 85;
-        let mut count = 0;
-        while !all.iter().any(is_nearly_full) {
-            publish_to_each(&all[0], &chats, 8000).await;
-            count += 1;
-            sleep(10 * SECOND).await;
-        }
-        let flooded = Vec::from_iter((0..8000).map(|number| format!("{number:0500}")));
-        for batch in flooded.chunks(10) {
-            join_all(batch.iter().map(|room| all[1].subscribe(room, Start::Now).map(Result::unwrap))).await;
-        }
-        sleep(2 * SECOND).await;
-        assert_bounded(&all).await;
-        assert!(all[0].stats().evictions > 0);
-        for room in &chats {
-            assert_eq!(retained(&all[2], room, count).await, count, "{room}, {limits:?}");
+        for name_len in [8, 500] {
+            let (_network, _nodes, all) = open_with(limits).await;
+            let (chats, last) = fill(&all).await;
+            let counts = || join_all(chats.iter().map(|room| retained(&all[2], room, last)));
+            let before = counts().await;
+            subscribe_to_empty_groups(&all[1], 0..8000, name_len).await;
+            assert_bounded(&all).await;
+            assert_eq!(counts().await, before, "names of {name_len} B, {limits:?}");
         }
     }
+}
+
+// Catches: empty groups that came first, and keep the memory that the messages need later.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_history_holds_as_many_messages_after_a_flood_of_subscriptions() {
+    let mut totals = Vec::new();
+    for flood in [0, 8000] {
+        let (_network, _nodes, all) = open_with([4 * LIMIT; 3]).await;
+        subscribe_to_empty_groups(&all[1], 0..flood, 500).await;
+        let chats = rooms(0..30);
+        // The most that the history has held. An eviction frees more than the next message needs.
+        let mut most = 0;
+        for last in 1..=110 {
+            publish_to_each(&all[0], &chats, 4000).await;
+            sleep(SECOND).await;
+            if last > 60 {
+                let counts = join_all(chats.iter().map(|room| retained(&all[2], room, last))).await;
+                most = most.max(counts.iter().sum());
+            }
+        }
+        assert_bounded(&all).await;
+        totals.push(most);
+    }
+    assert!(totals[0] < 30 * 110 && totals[1] >= totals[0], "{totals:?}");
+}
+
+// Catches: a full history that has no space for the heads of followed groups, or drops them for those of a flood.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn the_subscribers_of_empty_groups_outlast_a_flood_in_a_full_history() {
+    let (_network, _nodes, all) = open_with([4 * LIMIT; 3]).await;
+    fill(&all).await;
+    let inboxes = rooms(100..300);
+    let subscribe = |room| all[2].subscribe(room, Start::Now).map(Result::unwrap);
+    let mut subscriptions = join_all(inboxes.iter().map(subscribe)).await;
+    sleep(60 * SECOND).await;
+    subscribe_to_empty_groups(&all[1], 0..8000, 8).await;
+    for (inbox, subscription) in inboxes.iter().zip(&mut subscriptions) {
+        all[0].publish(inbox, "first").await.unwrap();
+        assert_eq!(next(subscription).await, "first", "{inbox}");
+    }
+}
+
+// Catches: a primary that keeps the results of reads, in the memory of the messages.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_flood_of_reads_evicts_no_message() {
+    let (_network, _nodes, all) = open_with([4 * LIMIT; 3]).await;
+    let (chats, last) = fill(&all).await;
+    let counts = || join_all(chats.iter().map(|room| retained(&all[2], room, last)));
+    let before = counts().await;
+    for _ in 0..400 {
+        join_all(chats.iter().map(|room| all[1].read(room, Start::Now, 1).map(Result::unwrap))).await;
+    }
+    assert_eq!(counts().await, before);
 }
 
 // Catches: keys that are evicted, that grow without a limit, or that are refused for good.

@@ -3,11 +3,12 @@
 //! A thread that has run a step evicts if it finds the node above its limit, so eviction keeps pace with the writes. A
 //! hand moves over the shards as in CLOCK, one lock at a time.
 //!
-//! A shard's *demand* is the heap memory that it will need once its evictions in progress are complete.
+//! A shard's *demand* is the heap memory that it will need once its evictions in progress are complete. Its
+//! *surplus* is the memory that a history's empty heads take in addition, as long as the node has it free.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use super::{Effects, HostedCache, SHARDS, ShardCell};
+use super::{Effects, HostedCache, SHARDS, ShardCell, ShardState};
 use crate::cache::config::{CacheConfig, PARTITION_BYTES};
 use crate::cache::kind::CacheKind;
 use crate::cache::node::CacheNode;
@@ -25,6 +26,8 @@ const BATCH_DIVISOR: u64 = 64;
 pub(super) struct ShardDemand {
     /// The shard's last [`CacheNode::memory_demand`].
     bytes: AtomicU64,
+    /// The shard's last [`CacheNode::memory_surplus`].
+    surplus: AtomicU64,
     /// The shard's last [`CacheNode::held_replicas`].
     replicas: AtomicU64,
 }
@@ -37,12 +40,24 @@ pub(super) struct Eviction {
     fixed_bytes: u64,
     /// The sum of the shards' demands, in bytes.
     demand: AtomicU64,
+    /// The sum of the shards' surpluses, in bytes.
+    surplus: AtomicU64,
     /// The sum of the shards' held replicas.
     replicas: AtomicU64,
     /// The shard to visit next, modulo their number.
     hand: AtomicUsize,
     /// True while a thread evicts.
     running: AtomicBool,
+}
+
+/// Sets a shard's `part` of `sum`. The caller holds the shard's lock.
+fn update_sum(sum: &AtomicU64, part: &AtomicU64, value: u64) {
+    let before = part.load(Ordering::Relaxed);
+    if value != before {
+        part.store(value, Ordering::Relaxed);
+        // The sums wrap, so adding a wrapped difference also subtracts.
+        sum.fetch_add(value.wrapping_sub(before), Ordering::Relaxed);
+    }
 }
 
 impl Eviction {
@@ -56,16 +71,9 @@ impl Eviction {
         if self.max_memory.is_none() {
             return;
         }
-        // The sums wrap, so adding a wrapped difference also subtracts.
-        let bytes = node.memory_demand();
-        let bytes_before = shard.bytes.swap(bytes, Ordering::Relaxed);
-        self.demand.fetch_add(bytes.wrapping_sub(bytes_before), Ordering::Relaxed);
-        let replicas = node.held_replicas();
-        let replicas_before = shard.replicas.load(Ordering::Relaxed);
-        if replicas != replicas_before {
-            shard.replicas.store(replicas, Ordering::Relaxed);
-            self.replicas.fetch_add(replicas.wrapping_sub(replicas_before), Ordering::Relaxed);
-        }
+        update_sum(&self.demand, &shard.bytes, node.memory_demand());
+        update_sum(&self.surplus, &shard.surplus, node.memory_surplus());
+        update_sum(&self.replicas, &shard.replicas, node.held_replicas());
     }
 
     /// Returns the fraction of the node's demand that exceeds `max_memory`, if any does.
@@ -73,6 +81,12 @@ impl Eviction {
         let max = self.max_memory?;
         let demand = self.demand.load(Ordering::Relaxed);
         if demand > max { Some((demand - max) as f64 / demand as f64) } else { None }
+    }
+
+    /// Returns `true` if there is a surplus, and the node has too little free memory for it.
+    fn has_excess_surplus(&self) -> bool {
+        let surplus = self.surplus.load(Ordering::Relaxed);
+        surplus > 0 && self.max_memory.is_some_and(|max| self.demand.load(Ordering::Relaxed) + surplus > max)
     }
 
     /// Returns the memory beyond the fixed cost.
@@ -89,21 +103,25 @@ impl Eviction {
 
     /// Evicts until the node is within its limit, or has to wait for other nodes. The caller holds no lock.
     pub(super) fn enforce(&self, driver: &Driver, hosted: &HostedCache) {
-        if self.excess().is_none() || self.running.swap(true, Ordering::Acquire) {
+        let is_within_limit = self.excess().is_none() && !self.has_excess_surplus();
+        if is_within_limit || self.running.swap(true, Ordering::Acquire) {
             return;
         }
         let mut effects = Effects::default();
         match hosted.kind {
             CacheKind::Records => self.shrink_replicas(driver, hosted, &mut effects),
-            CacheKind::Logs => self.trim_logs(driver, hosted, &mut effects),
+            CacheKind::Logs => {
+                self.evict_empty_heads(driver, hosted, &mut effects);
+                self.trim_logs(driver, hosted, &mut effects);
+            }
         }
         // Still marked as running, because carrying out the effects calls this method again.
         effects.carry_out(driver, hosted);
         self.running.store(false, Ordering::Release);
     }
 
-    fn advance_hand<'a>(&self, hosted: &'a HostedCache) -> Option<(u8, &'a ShardCell)> {
-        hosted.cells().nth(self.hand.fetch_add(1, Ordering::Relaxed) % usize::from(SHARDS))
+    fn shard_at_hand<'a>(&self, hosted: &'a HostedCache) -> Option<(u8, &'a ShardCell)> {
+        hosted.cells().nth(self.hand.load(Ordering::Relaxed) % usize::from(SHARDS))
     }
 
     /// Evicts the records of a history down to a common level.
@@ -112,6 +130,9 @@ impl Eviction {
         // A transfer must not displace all records. Those of tiny groups need the other half for indexes and replies.
         let floor = self.variable_bytes() / 2;
         for _ in 0..MAX_PASSES {
+            if self.excess().is_none() {
+                return;
+            }
             let mut histogram = Histogram::default();
             for cell in hosted.cells() {
                 hosted.step(driver, cell, effects, |state| {
@@ -125,7 +146,8 @@ impl Eviction {
                 if self.excess().is_none() {
                     return;
                 }
-                let Some(cell) = self.advance_hand(hosted) else { return };
+                let Some(cell) = self.shard_at_hand(hosted) else { return };
+                self.hand.fetch_add(1, Ordering::Relaxed);
                 has_progressed |=
                     hosted.step(driver, cell, effects, |state| state.node.trim_logs(level, driver.now()));
             }
@@ -135,22 +157,37 @@ impl Eviction {
         }
     }
 
+    /// Evicts empty heads until the rest fit in the free memory, or in their reserves.
+    fn evict_empty_heads(&self, driver: &Driver, hosted: &HostedCache, effects: &mut Effects) {
+        self.sweep(hosted, |cell| {
+            let evict = |state: &mut ShardState| state.node.evict_empty_heads(driver.now());
+            self.has_excess_surplus().then(|| hosted.step(driver, cell, effects, evict))
+        });
+    }
+
     /// Shrinks all replicas by the same fraction, but none below the protected bytes.
     fn shrink_replicas(&self, driver: &Driver, hosted: &HostedCache, effects: &mut Effects) {
-        let shards = usize::from(SHARDS);
         let protected_bytes = self.protected_bytes();
+        self.sweep(hosted, |cell| {
+            let fraction = self.excess()?;
+            let evict = |state: &mut ShardState| state.node.evict(fraction, protected_bytes, driver.now());
+            Some(hosted.step(driver, cell, effects, evict))
+        });
+    }
+
+    /// Visits one shard after another, until none makes progress. `visit` returns whether it has, or `None` if there is
+    /// nothing left to do.
+    fn sweep<'a>(&self, hosted: &'a HostedCache, mut visit: impl FnMut((u8, &'a ShardCell)) -> Option<bool>) {
+        let shards = usize::from(SHARDS);
         // The number of consecutive shards that have made no progress.
         let mut idle = 0;
         for _ in 0..MAX_PASSES * shards {
-            let Some(fraction) = self.excess() else { break };
+            let Some(has_progressed) = self.shard_at_hand(hosted).and_then(&mut visit) else { break };
+            self.hand.fetch_add(1, Ordering::Relaxed);
+            idle = if has_progressed { 0 } else { idle + 1 };
             if idle >= shards {
                 break;
             }
-            let Some(cell) = self.advance_hand(hosted) else { break };
-            let has_progressed = hosted.step(driver, cell, effects, |state| {
-                state.node.evict(fraction, protected_bytes, driver.now())
-            });
-            idle = if has_progressed { 0 } else { idle + 1 };
         }
     }
 }

@@ -13,7 +13,9 @@
 //! Evicting down to one [`Level`] in all partitions thus cuts the largest logs to the same size. No head changes: a
 //! reader finds the oldest messages missing, as after their expiry.
 //!
-//! That order spares the *bare* logs, which have at most one message, so a flood of new logs would empty all others.
+//! The [empty heads](super::empty_heads) have no rank, because they have memory of their own.
+//!
+//! The order spares the *bare* logs, which have at most one message, so a flood of new logs would empty all others.
 //! While the bare logs take more memory than the others, a level therefore selects only their records.
 //!
 //! Idempotency keys, and the heads of their logs, are *held*: they have no rank, and stay until the keys expire. A node
@@ -34,6 +36,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Slot, Stored, edit_reserve, expired};
 use crate::cache::config::CacheConfig;
+use crate::cache::kind::is_empty_head;
 use crate::cache::store::{Evictable, Pair, Store};
 use crate::cache::term::Term;
 use crate::types::VecSet;
@@ -45,6 +48,9 @@ const OLDER: u16 = 1 << 10;
 /// On the wire, this is added to a rank that applies only to bare logs. No record has such a rank, so release 0.1.5
 /// evicts only expired logs for it.
 const BARE_ONLY: u16 = OLDER + OLDER / 2;
+/// On the wire, this rank asks the primary to evict empty heads. Release 0.1.5 evicts expired logs for it, among which
+/// it counts the empty heads that are ten minutes old.
+const EMPTY_HEADS: u16 = REFUSE_KEYS - 1;
 /// On the wire, this rank asks the primary to refuse new keys.
 const REFUSE_KEYS: u16 = EXPIRED - 1;
 const EXPIRED: u16 = (1 << RANK_BITS) - 1;
@@ -56,8 +62,8 @@ const SMALL_LOG_BYTES: u64 = 1 << 10;
 const RANKS_PER_DOUBLING: u64 = 16;
 /// A reserve is the size of the partition's records of the last rank, divided by this.
 const RESERVE_DIVISOR: u64 = 8;
-/// The reserve of the expired logs is at most the partition's share of `max_memory` divided by this. The fresh logs have
-/// another of that size.
+/// The reserve of the expired logs is at most the partition's share of `max_memory` divided by this. The empty heads
+/// have another of that size.
 const EXPIRED_RESERVE_DIVISOR: u64 = 16;
 /// A census is outdated once the store's size has changed by its former size divided by this.
 const DRIFT_DIVISOR: u64 = 32;
@@ -67,7 +73,7 @@ const CENSUS_LIFETIME: Duration = Duration::from_secs(30);
 /// The parameter of the ranks. A primary that evicts for a backup must rank the records as that backup does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Order {
-    /// The reserve of the expired logs has `1 << reserve_bits` bytes.
+    /// The binary logarithm of [`Order::reserve`].
     pub(crate) reserve_bits: u16,
 }
 
@@ -76,6 +82,11 @@ impl Order {
     pub(crate) fn of(config: &CacheConfig) -> Self {
         let reserve = config.memory_per_partition().unwrap_or(0) / EXPIRED_RESERVE_DIVISOR;
         Self { reserve_bits: reserve.clamp(2, 1 << 31).ilog2() as u16 }
+    }
+
+    /// Returns the bytes of a partition's reserve for the expired logs, and of that for the empty heads.
+    pub(crate) fn reserve(self) -> u64 {
+        1 << self.reserve_bits
     }
 }
 
@@ -90,6 +101,7 @@ pub(crate) struct WireRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Request {
     Evict(Selection),
+    EvictEmptyHeads,
     RefuseKeys,
 }
 
@@ -98,6 +110,7 @@ impl WireRequest {
         let (rank, percent) = match request {
             Request::Evict(Selection { rank, percent, is_bare_only: true }) => (BARE_ONLY + rank, percent),
             Request::Evict(Selection { rank, percent, is_bare_only: false }) => (rank, percent),
+            Request::EvictEmptyHeads => (EMPTY_HEADS, 0),
             Request::RefuseKeys => (REFUSE_KEYS, 0),
         };
         Self { order_and_rank: (order.reserve_bits << RANK_BITS) | rank, percent }
@@ -107,7 +120,8 @@ impl WireRequest {
         let percent = self.percent;
         match self.order_and_rank % (1 << RANK_BITS) {
             REFUSE_KEYS => Request::RefuseKeys,
-            rank @ BARE_ONLY..REFUSE_KEYS => {
+            EMPTY_HEADS => Request::EvictEmptyHeads,
+            rank @ BARE_ONLY..EMPTY_HEADS => {
                 Request::Evict(Selection { rank: rank - BARE_ONLY, percent, is_bare_only: true })
             }
             rank => Request::Evict(Selection { rank, percent, is_bare_only: false }),
@@ -289,7 +303,7 @@ impl Histogram {
         let beyond_share = bare.saturating_sub(total - bare);
         let among_bare = select(&self.bare, needed.min(beyond_share), true);
         // Expired logs go first anyway.
-        let among_bare = among_bare.filter(|selection| selection.rank < REFUSE_KEYS - BARE_ONLY);
+        let among_bare = among_bare.filter(|selection| selection.rank < EMPTY_HEADS - BARE_ONLY);
         Some(Level { among_all, among_bare, refuses_keys: needed > total || self.held_bytes > floor / 2 * 3 })
     }
 }
@@ -339,7 +353,7 @@ pub(crate) fn plan(
     // The policy makes one choice for a write, so the last rank waits for the next.
     if expired_bytes > 0 {
         let expired_keys = owned(ranking.expired_keys);
-        keys.extend(plan_expired(store, expired_bytes, &expired_keys));
+        keys.extend(plan_among(store, expired_bytes, |key| expired_keys.contains(key)));
     } else if bytes > 0 {
         let mut deferred = Deferred {
             keys: edit_reserve::reserved_keys(store, ranking.last.all.bytes + ranking.held_bytes, config),
@@ -364,11 +378,11 @@ fn owned<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> VecSet<Box<[u8]>> {
     names.into_iter().map(Box::from).collect()
 }
 
-/// Chooses records among `expired_keys` that take `bytes`.
-fn plan_expired(store: &mut Store, bytes: u64, expired_keys: &VecSet<Box<[u8]>>) -> Vec<Term> {
+/// Lets the store's policy choose records that take `bytes`, among those of the last rank that are candidates.
+pub(super) fn plan_among(store: &mut Store, bytes: u64, is_candidate: impl Fn(&[u8]) -> bool) -> Vec<Term> {
     store.plan_eviction_among(bytes, |key| match Kind::of(key).0 {
         Kind::Message | Kind::Writer { .. } | Kind::Key => Evictable::Never,
-        Kind::Head | Kind::Other if expired_keys.contains(key) => Evictable::Now,
+        Kind::Head | Kind::Other if is_candidate(key) => Evictable::Now,
         Kind::Head | Kind::Other => Evictable::Later,
     })
 }
@@ -387,6 +401,7 @@ struct Deferred {
 fn plan_last_rank(store: &mut Store, bytes: u64, deferred: &Deferred) -> Vec<Term> {
     store.plan_eviction_among(bytes, |key| match Kind::of(key) {
         (Kind::Message | Kind::Writer { .. } | Kind::Key, _) => Evictable::Never,
+        (Kind::Head, _) if is_empty_head(key) => Evictable::Later,
         (Kind::Head, log) if deferred.held_heads.contains(log) || deferred.reserved_heads.contains(log) => {
             Evictable::Later
         }
@@ -506,6 +521,7 @@ impl<'a> Ranking<'a> {
                     ranking.logs_with_keys.insert(log);
                     ranking.held_bytes += bytes;
                 }
+                Kind::Head if is_empty_head(key) => {}
                 Kind::Head if ranking.logs_with_keys.contains(log) => ranking.held_bytes += bytes,
                 Kind::Head | Kind::Other => {
                     ranking.last.add_record(bytes, !ranking.long_logs.contains(log));
@@ -535,23 +551,17 @@ impl<'a> Ranking<'a> {
     }
 }
 
-/// Returns the amount by which the expired and the fresh logs exceed their reserves, and the keys among which to choose.
+/// Returns the amount by which the expired logs exceed their reserve, and the keys among which to choose.
 fn expired_beyond_reserve(store: &Store, order: Order, now: Duration) -> (Amount, Vec<&[u8]>) {
     let mut excess = Amount::default();
     let mut keys = Vec::new();
-    let reserve = 1 << order.reserve_bits;
-    let (fresh, old): (Vec<_>, Vec<_>) = expired::records(store, now).into_iter().partition(|it| it.is_fresh);
-    for records in [old, fresh] {
-        let mut total = 0;
-        for record in &records {
-            total += record.bytes;
-            if total > reserve {
-                excess.add_record(record.bytes);
-            }
+    let mut total = 0;
+    for (key, bytes) in expired::records(store, now) {
+        total += bytes;
+        if total > order.reserve() {
+            excess.add_record(bytes);
         }
-        if total > reserve {
-            keys.extend(records.iter().map(|record| record.key));
-        }
+        keys.push(key);
     }
     (excess, keys)
 }
@@ -603,6 +613,6 @@ mod tests {
     #[test]
     fn golden_ranks() {
         assert_eq!([0, 1087, 1088, 2047, 2048, 1 << 20, u64::MAX].map(rank_of), [2, 2, 3, 17, 18, 162, 865]);
-        assert_eq!([OLDER, BARE_ONLY, REFUSE_KEYS, EXPIRED], [1024, 1536, 2046, 2047]);
+        assert_eq!([OLDER, BARE_ONLY, EMPTY_HEADS, REFUSE_KEYS, EXPIRED], [1024, 1536, 2045, 2046, 2047]);
     }
 }

@@ -52,6 +52,7 @@ mod append;
 mod archive;
 mod edit;
 mod edit_reserve;
+pub(crate) mod empty_heads;
 pub(crate) mod eviction;
 mod expired;
 mod extent;
@@ -466,6 +467,10 @@ pub(crate) fn stored_payloads(store: &Store, log: &Bytes) -> Vec<Bytes> {
 impl LogCommand {
     pub(crate) fn new(log: Bytes, writer: u64, action: Action) -> Self {
         Self { log, writer, action, serving: None, nodes: 0, in_minority: None, stands_alone: false }
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        matches!(self.action, Action::Read(_) | Action::ReadAtMost { .. })
     }
 
     pub(crate) fn is_edit(&self) -> bool {

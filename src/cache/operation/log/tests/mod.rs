@@ -134,6 +134,19 @@ fn epochs_and_changed_limits_keep_the_log_bounded() {
     }
 }
 
+// Catches: a store that takes other records for empty heads, or misses one.
+#[test]
+fn a_store_counts_only_the_heads_that_reads_write() {
+    let mut primary = Primary::new(10);
+    let plan = primary.plan(Action::Read(1)).unwrap();
+    primary.apply(&plan.writes);
+    assert_eq!((primary.store.len(), primary.store.empty_head_bytes()), (1, primary.store.bytes()));
+    primary.append(1);
+    assert_eq!(primary.store.empty_head_bytes(), 0);
+    let similar_key = Bytes::from_static(&[3, 0]);
+    assert!(!crate::cache::kind::is_empty_head(bytes_of(&Slot::Key(&similar_key, None).key(&similar_key))));
+}
+
 // Catches: reading across an evicted message; reusing marks in one cache epoch after the head was evicted.
 #[test]
 fn evicted_records_are_noticed() {
