@@ -21,9 +21,11 @@ use crate::config::ConfigError;
 use crate::muster::Muster;
 use crate::runtime::coop;
 
-/// The time between two batches of a stop. The clients of a batch share the wake-ups and the frames between nodes that
-/// their leaving causes. No batch is empty, so a server with few clients stops quickly.
+/// The shortest time between two batches of a stop. It is also the longest time that a stop spends on each client, so a
+/// server with few clients stops quickly.
 const STOP_STEP: Duration = Duration::from_millis(100);
+/// The fewest clients in a batch. They share the wake-ups and the frames between nodes that their leaving causes.
+const MIN_STOP_BATCH: u32 = 8;
 
 /// Serves the WebSocket clients of one node. See the [module documentation](super).
 ///
@@ -154,10 +156,11 @@ impl Sockets {
     /// Refuses new clients, closes the others with code 1012, and waits for their handlers. Call it before
     /// [`Muster::graceful_shutdown`].
     ///
-    /// The clients are stopped in equal batches, 100 ms apart, over [`spread`](SocketOptions::spread) or half of
-    /// `timeout`, whichever is less. Each handler receives the messages that have arrived and then `None`. Its client is
-    /// closed when it returns, or 2 s later at most, so a running publish is finished and confirmed. A client that was
-    /// closing already gets code 1012 too, unless it takes its queued frames within those 2 s.
+    /// The clients are stopped over [`spread`](SocketOptions::spread), half of `timeout` or 100 ms for each client,
+    /// whichever is least. They go in equal batches of at least eight, which are at least 100 ms apart. Each handler
+    /// receives the messages that have arrived and then `None`. Its client is closed when it returns, or 2 s later at
+    /// most, so a running publish is finished and confirmed. A client that was closing already gets code 1012 too,
+    /// unless it takes its queued frames within those 2 s.
     ///
     /// # Errors
     /// Returns [`StopTimeout`] if handlers are still running after `timeout`.
@@ -187,13 +190,15 @@ impl Sockets {
 
     async fn stop_clients(&self, spread: Duration) {
         let connections = self.layer.admission.connections();
-        let count = connections.len() as u128;
-        let batches = count.min(spread.as_millis() / STOP_STEP.as_millis());
+        let count = u32::try_from(connections.len()).unwrap_or(u32::MAX).max(1);
+        let spread = spread.min(count * STOP_STEP);
+        // `spread` is at most a day, so the number fits.
+        let steps = (spread.as_millis() / STOP_STEP.as_millis()) as u32;
+        let batches = steps.min(count / MIN_STOP_BATCH).max(1);
         let start = tokio::time::Instant::now();
         for (index, connection) in (0..).zip(connections) {
-            // `spread` is at most a day, so the number fits.
-            let batch = (index * batches / count) as u32;
-            let due = start + batch * STOP_STEP;
+            let batch = (index * u64::from(batches) / u64::from(count)) as u32;
+            let due = start + spread * batch / batches;
             if due > tokio::time::Instant::now() {
                 tokio::time::sleep_until(due).await;
             }

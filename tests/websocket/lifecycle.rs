@@ -294,8 +294,15 @@ async fn a_stop_is_spread_and_confirms_the_running_publishes() {
 // Catches: a wake-up for each client, a batch that takes more than its share, and a slow stop of few clients.
 #[tokio::test(start_paused = true)]
 async fn a_stop_closes_its_clients_in_equal_batches() {
-    for (count, spread, batches) in [(1, 3000, 1), (7, 3000, 7), (31, 3000, 30), (600, 3000, 30), (40, 0, 1)]
-    {
+    let cases = [
+        (1, 3000, 1, 0),
+        (7, 3000, 1, 0),
+        (16, 3000, 2, 800),
+        (50, 3000, 6, 500),
+        (600, 3000, 30, 100),
+        (40, 0, 1, 0),
+    ];
+    for (count, spread, batches, step) in cases {
         let (_node, sockets) = lone_node(SocketOptions::default().spread(millis(spread))).await;
         let start = Instant::now() + secs(1);
         let mut clients = Vec::new();
@@ -315,7 +322,7 @@ async fn a_stop_closes_its_clients_in_equal_batches() {
             assert_eq!(code, 1012);
             *sizes.entry(closed_at.as_millis() as usize).or_default() += 1;
         }
-        assert!(sizes.keys().copied().eq((0..batches).map(|batch| 100 * batch)), "{count}: {sizes:?}");
+        assert!(sizes.keys().copied().eq((0..batches).map(|batch| step * batch)), "{count}: {sizes:?}");
         assert!(sizes.values().all(|size| *size <= usize::div_ceil(count, batches)), "{count}: {sizes:?}");
     }
 }
