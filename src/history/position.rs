@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::cache::operation::log::Mark;
 
+const BYTES_LEN: usize = 24;
 const TEXT_LEN: usize = 32;
 
 /// A hash of the scope, the history and the group to which a position belongs.
@@ -51,9 +52,13 @@ impl Position {
         self.mark.epoch
     }
 
-    fn to_bytes(self) -> Vec<u8> {
-        let mut bytes = [&self.tag.0[..], &self.epoch().to_be_bytes(), &self.offset().to_be_bytes()].concat();
-        bytes.extend((xxh3_64(&bytes) as u16).to_be_bytes());
+    fn to_bytes(self) -> [u8; BYTES_LEN] {
+        let mut bytes = [0; BYTES_LEN];
+        bytes[..6].copy_from_slice(&self.tag.0);
+        bytes[6..14].copy_from_slice(&self.epoch().to_be_bytes());
+        bytes[14..22].copy_from_slice(&self.offset().to_be_bytes());
+        let checksum = xxh3_64(&bytes[..22]) as u16;
+        bytes[22..].copy_from_slice(&checksum.to_be_bytes());
         bytes
     }
 
@@ -90,7 +95,9 @@ impl FromStr for Position {
 
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&URL_SAFE_NO_PAD.encode(self.to_bytes()))
+        let mut text = [0; TEXT_LEN];
+        URL_SAFE_NO_PAD.encode_slice(self.to_bytes(), &mut text).map_err(|_| fmt::Error)?;
+        f.pad(str::from_utf8(&text).map_err(|_| fmt::Error)?)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Reads that borrow from the stored encoding, for a set whose records are a key and a value, both byte strings.
 //!
-//! A lookup counts as a use of the keys that it returns, which protects them from eviction.
+//! Unless stated otherwise, a lookup counts as a use of the keys that it returns, which protects them from eviction.
 
 use std::time::Duration;
 
@@ -22,6 +22,13 @@ impl Store {
         let mut encoded = ScratchBuffer::new();
         write_byte_string(key, &mut encoded);
         self.as_pair(self.use_slot(encoded.bytes())?)
+    }
+
+    /// Like [`Store::pair`], but counts as no use.
+    pub(crate) fn peek_pair(&self, key: &[u8]) -> Option<Pair<'_>> {
+        let mut encoded = ScratchBuffer::new();
+        write_byte_string(key, &mut encoded);
+        self.as_pair(self.slots.at(self.slots.find(encoded.bytes())?)?)
     }
 
     /// Returns the pairs whose key starts with `prefix`, in key order.

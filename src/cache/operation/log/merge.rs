@@ -27,8 +27,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::head::Head;
 use super::recovered::RecoveredProvenances;
 use super::{
-    Appended, Extent, HEAD_TTL, Heads, Mark, MergeMutation, Moved, Planner, Provenance, Retention, Slot,
-    Stored, Tail, Trailer, WRITER_TTL, decode, encode, pinned, put,
+    Appended, Borrowed, Extent, HEAD_TTL, Heads, Mark, MergeMutation, Moved, Planner, Provenance, Retention,
+    Slot, Stored, Tail, Trailer, WRITER_TTL, decode, encode, pinned, put,
 };
 use crate::cache::store::{self, Loser, Write};
 use crate::cache::term::{Record, Term};
@@ -190,8 +190,9 @@ impl Planner<'_> {
             RecoveredProvenances::default()
         };
         let mut tail = self.open_tail(head, retention);
-        let mut latest =
-            self.message_until(&head.extent, head.extent.last).map_or(self.now, |(_, until)| until);
+        let mut latest = self
+            .message_until::<Borrowed<'_>>(&head.extent, head.extent.last)
+            .map_or(self.now, |(_, until)| until);
         for (stored, deadline) in batch {
             let mark = loser.extent.mark_near(stored.offset());
             let lifetime = stored.lifetime(retention);
@@ -253,7 +254,7 @@ impl Planner<'_> {
         let newest = oldest_end.max(extent.end().next().saturating_sub(SCAN_LEN))..=extent.last;
         for offset in (first..oldest_end).chain(newest) {
             let Some((Stored { provenance: Trailer(provenance), payload, .. }, until)) =
-                self.message_until(extent, offset)
+                self.message_until::<Bytes>(extent, offset)
             else {
                 continue;
             };

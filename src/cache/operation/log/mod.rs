@@ -72,7 +72,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -240,30 +240,48 @@ pub(crate) struct Tally {
 
 /// The value of a message's record.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct Stored<P = Bytes> {
     /// A tombstone has [`Stored::REMOVED`] set.
     offset: u64,
     /// The bytes of all earlier messages.
     bytes_before: u64,
-    payload: Bytes,
+    payload: P,
     /// Absent in a message that was stored by release 0.1.1, or beside it.
     provenance: Trailer<Provenance>,
+}
+
+/// A payload that stays in its record. It has the encoding of [`Bytes`].
+#[derive(Clone, Copy, Deserialize)]
+struct Borrowed<'a>(&'a [u8]);
+
+impl Serialize for Borrowed<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0)
+    }
+}
+
+impl AsRef<[u8]> for Borrowed<'_> {
+    fn as_ref(&self) -> &[u8] {
+        self.0
+    }
 }
 
 impl Stored {
     const REMOVED: u64 = 1 << 63;
 
-    fn offset(&self) -> u64 {
-        self.offset & !Self::REMOVED
-    }
-
-    fn is_removed(&self) -> bool {
-        self.offset & Self::REMOVED != 0
-    }
-
     fn into_tombstone(self) -> Self {
         let provenance = Trailer(self.provenance.0.map(Provenance::without_headers));
         Self { offset: self.offset | Self::REMOVED, payload: Bytes::new(), provenance, ..self }
+    }
+}
+
+impl<P: AsRef<[u8]>> Stored<P> {
+    fn offset(&self) -> u64 {
+        self.offset & !Stored::REMOVED
+    }
+
+    fn is_removed(&self) -> bool {
+        self.offset & Stored::REMOVED != 0
     }
 
     fn headers(&self) -> Option<&Headers> {
@@ -271,7 +289,7 @@ impl Stored {
     }
 
     fn bytes(&self) -> usize {
-        self.payload.len() + self.headers().map_or(0, Headers::bytes)
+        self.payload.as_ref().len() + self.headers().map_or(0, Headers::bytes)
     }
 
     fn lifetime(&self, retention: Retention) -> Duration {
@@ -459,7 +477,8 @@ pub(crate) fn stored_payloads(store: &Store, log: &Bytes) -> Vec<Bytes> {
         planner.load_archive(&mut head);
         let offsets = head.extent.first..=head.extent.last;
         let messages = offsets.filter_map(|offset| planner.message(&head.extent, offset));
-        payloads.extend(messages.filter(|stored| !stored.is_removed()).map(|stored| stored.payload));
+        let messages = messages.filter(|stored| !stored.is_removed());
+        payloads.extend(messages.map(|stored| Bytes::copy_from_slice(stored.payload.0)));
     }
     payloads
 }
@@ -594,16 +613,24 @@ impl<'a> Planner<'a> {
         self.writes.push(with_encoding(&slot.in_log(&self.command.log), |key| put_at(key, value, deadline)));
     }
 
-    fn message(&self, extent: &Extent, offset: u64) -> Option<Stored> {
+    fn message(&self, extent: &Extent, offset: u64) -> Option<Stored<Borrowed<'a>>> {
         self.message_until(extent, offset).map(|(stored, _)| stored)
     }
 
-    /// Returns a message or a tombstone, and its deadline.
-    fn message_until(&self, extent: &Extent, offset: u64) -> Option<(Stored, Duration)> {
+    /// Returns a message or a tombstone, and its deadline. Messages are evicted by their rank, so this counts as no use.
+    fn message_until<P>(&self, extent: &Extent, offset: u64) -> Option<(Stored<P>, Duration)>
+    where
+        P: Deserialize<'a> + AsRef<[u8]>,
+    {
         let segment = extent.segment_at(offset)?;
-        let key = self.key(&Slot::message(segment, offset));
-        let at = |key: &Term| self.get_until::<Stored>(key).filter(|(stored, _)| stored.offset() == offset);
-        at(&key).or_else(|| at(&pinned(&key, Mark { epoch: segment.epoch, offset })))
+        let slot = Slot::message(segment, offset);
+        let at = |key: &[u8]| {
+            let pair = self.store.peek_pair(key)?;
+            let stored = postcard::from_bytes::<Stored<P>>(pair.value).ok()?;
+            (stored.offset() == offset).then_some((stored, pair.deadline.unwrap_or(Duration::MAX)))
+        };
+        with_encoding(&slot.in_log(&self.command.log), at)
+            .or_else(|| at(bytes_of(&pinned(&self.key(&slot), Mark { epoch: segment.epoch, offset }))))
     }
 
     /// Returns an identifier for the epoch that starts at `offset`. The partition's epoch and sequence number

@@ -5,21 +5,22 @@ use serde::{Deserialize, Serialize};
 
 use super::head::Head;
 use super::{
-    BATCH_BYTES, BATCH_LEN, Edits, Extent, HEAD_TTL, HeaderTable, Headers, Mark, Planner, Slot, Trailer,
+    BATCH_BYTES, BATCH_LEN, Borrowed, Edits, Extent, HEAD_TTL, HeaderTable, Headers, Mark, Planner, Slot,
+    Trailer,
 };
 use crate::cache::error::CacheError;
 use crate::types::VecMap;
 
 /// The result of a read.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct LogPage {
+pub(crate) struct LogPage<P = Bytes> {
     pub(crate) extent: Extent,
     /// The offset at which the search began. The messages from here up to `start` are gone.
     pub(crate) from: u64,
     /// The offset of the first payload.
     pub(crate) start: u64,
     /// The payloads of consecutive offsets. A removed message has an empty one.
-    pub(crate) payloads: Vec<Bytes>,
+    pub(crate) payloads: Vec<P>,
     pub(crate) extras: Trailer<Extras>,
 }
 
@@ -73,10 +74,14 @@ impl LogPage {
     }
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
     /// Reads a page that starts at the offset `from`, or at the next message that still exists. It has at most
     /// `limit` messages, apart from removed ones. Returns `None` if the log must be merged first.
-    pub(super) fn read(&mut self, from: u64, limit: u64) -> Result<Option<LogPage>, CacheError> {
+    pub(super) fn read(
+        &mut self,
+        from: u64,
+        limit: u64,
+    ) -> Result<Option<LogPage<Borrowed<'a>>>, CacheError> {
         let heads = self.heads();
         // A minority refuses to read until it has appended itself. The majority may have continued the log, or dropped
         // its last append, and a reader that had seen this side's state could then have to go back.
