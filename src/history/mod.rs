@@ -146,7 +146,8 @@
 //! **Groups that have only been read** or subscribed to take no memory from the others, so they cause none of these
 //! evictions. Up to a sixteenth of `max_memory` is set aside for them, which by default holds about 60,000 with short
 //! names in the whole cluster. More of them can use the node's free memory. When there is none, those in least use are
-//! evicted. They had no message to lose, but following or resuming in one gives `Lost`.
+//! evicted, and a subscription counts as one use in 30 s. They had no message to lose, but following or resuming in one
+//! gives `Lost`, after each eviction. Raise `max_memory` if a full history has more such groups with subscribers.
 //!
 //! **Idempotency keys** are not evicted, and neither is the head of a group that has one. A key takes about 250 bytes,
 //! plus twice its own length and that of the group's name. Once they take three quarters of a full node, the node's

@@ -243,12 +243,12 @@ impl Replica {
         either!(self, replica => replica.heap_bytes())
     }
 
-    pub(super) fn empty_head_bytes(&self) -> u64 {
+    pub(super) fn ranked_heap_bytes(&self) -> u64 {
         match self {
-            Replica::Plain(replica) => replica.empty_head_bytes(),
+            Replica::Plain(replica) => replica.ranked_heap_bytes(),
             // No history is `Strong`.
             #[cfg(feature = "consensus")]
-            Replica::Strong(_) => 0,
+            Replica::Strong(replica) => replica.heap_bytes(),
         }
     }
 

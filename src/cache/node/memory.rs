@@ -14,8 +14,10 @@
 //!   soon as all owners have it, and keeps its logs short.
 //! * **Memory that is about to be freed is no demand**: those tombstones, and the records whose eviction has
 //!   been requested. Otherwise the shard would keep evicting while it waits for other nodes.
-//! * **The [empty heads](empty_heads) of a history count as their reserve**, whatever their size, so they cause no
-//!   eviction of other records. What they take beyond it is the *surplus*, which the driver adds up separately.
+//! * **No read evicts the messages of a history.** The demand of its replica is therefore only the records that have a
+//!   rank, plus a fixed reserve. The reserve is for all that reads can increase: [empty heads](empty_heads), their
+//!   tombstones, unused slots, the journal and the log. What those take beyond it is the *surplus*, which the driver adds
+//!   up separately. It may use free memory, and is otherwise freed without evicting any other record.
 
 use std::time::Duration;
 
@@ -139,8 +141,9 @@ struct Account {
     ignored: u8,
     /// Set in a history, from a survey until the next eviction.
     census: Option<Box<Census>>,
-    /// The bytes of the empty heads beyond their reserve, or 0 while their eviction is requested.
+    /// The heap bytes of a history's replica beyond its demand, except for those that are about to be freed.
     surplus: u64,
+    /// The eviction of empty heads that is in progress.
     surplus_requested: Option<Requested>,
 }
 
@@ -224,7 +227,7 @@ impl Memory {
         self.demand
     }
 
-    /// Returns the bytes that empty heads take beyond their reserves, unless their eviction is in progress.
+    /// Returns the heap bytes that a history's replicas take beyond their demand.
     pub(super) fn surplus(&self) -> u64 {
         self.surplus
     }
@@ -270,22 +273,30 @@ impl Memory {
             account.ignored =
                 if ended.is_served(store.removals()) { 0 } else { account.ignored.saturating_add(1) };
         }
+        account.surplus_requested.take_if(|request| request.has_ended(store.removals(), now));
         let mut leaving = account.requested.map_or(0, |request| request.bytes);
-        if under_pressure && !store.retention().has_skipped_deletes() {
-            leaving += store.tombstone_heap_bytes();
-        }
-        let census_bytes = account.census.as_deref().map_or(0, Census::heap_bytes);
         let is_held = replica.state() != OwnerState::Absent;
-        let (empty, reserve) = if is_held && shared.settings.kind == CacheKind::Logs {
-            (empty_heads::charge(replica.empty_head_bytes()), Order::of(&shared.settings.config).reserve())
+        let (demand, surplus) = if is_held && shared.settings.kind == CacheKind::Logs {
+            let order = Order::of(&shared.settings.config);
+            let census_bytes = account.census.as_deref().map_or(0, Census::heap_bytes);
+            let ranked = replica.ranked_heap_bytes();
+            let surplus = if !under_pressure {
+                replica.heap_bytes().saturating_sub(ranked + order.reserve())
+            } else if account.surplus_requested.is_none() {
+                // The rest has been freed, or will be once it is replicated.
+                empty_heads::excess_bytes(store, order)
+            } else {
+                0
+            };
+            (ranked.saturating_sub(leaving) + order.reserve() + census_bytes, surplus)
         } else {
-            (0, 0)
+            if under_pressure && !store.retention().has_skipped_deletes() {
+                leaving += store.tombstone_heap_bytes();
+            }
+            (replica.heap_bytes().saturating_sub(leaving), 0)
         };
-        let demand = replica.heap_bytes().saturating_sub(leaving + empty) + reserve + census_bytes;
         self.demand = self.demand - account.demand + demand;
         account.demand = demand;
-        account.surplus_requested.take_if(|request| request.has_ended(store.removals(), now));
-        let surplus = if account.surplus_requested.is_some() { 0 } else { empty.saturating_sub(reserve) };
         self.surplus = self.surplus - account.surplus + surplus;
         account.surplus = surplus;
         self.held = self.held + u64::from(is_held) - u64::from(account.is_held);
@@ -372,15 +383,15 @@ impl Memory {
         Some(())
     }
 
-    /// Implements [`CacheNode::evict_empty_heads`](super::CacheNode::evict_empty_heads).
-    pub(super) fn evict_empty_heads(
-        &mut self,
-        now: Duration,
-        shared: &mut Shared,
-        uses: &mut UseReports,
-    ) -> bool {
-        let mut progress = false;
+    /// Implements [`CacheNode::free_surplus`](super::CacheNode::free_surplus).
+    pub(super) fn free_surplus(&mut self, now: Duration, shared: &mut Shared, uses: &mut UseReports) -> bool {
+        if self.surplus == 0 {
+            return false;
+        }
+        let mut progress = self.pressure_until.is_none();
+        self.begin_pressure(now, shared);
         for index in 0..shared.replicas.len() {
+            self.account(index, now, shared, uses);
             if self.request_surplus(index, now, shared).is_some() {
                 self.account(index, now, shared, uses);
                 progress = true;
@@ -400,7 +411,6 @@ impl Memory {
         let removals = replica.store().removals();
         let until = now.saturating_add(PRESSURE);
         account.surplus_requested = Some(Requested { bytes: account.surplus, removals, margin: 0, until });
-        self.begin_pressure(now, shared);
         let order = Order::of(&shared.settings.config);
         if primary == shared.settings.me {
             self.evict_surplus(index, order, now, shared);

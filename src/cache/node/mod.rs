@@ -919,13 +919,12 @@ impl CacheNode {
         progress
     }
 
-    /// Evicts some of the empty heads that exceed their reserves. Returns `false` if there are none, or they await other
-    /// nodes.
-    pub(crate) fn evict_empty_heads(&mut self, now: Duration) -> bool {
+    /// Frees some of a history's surplus. Returns `false` if there is none, or it awaits other nodes.
+    pub(crate) fn free_surplus(&mut self, now: Duration) -> bool {
         if self.closed {
             return false;
         }
-        let progress = self.memory.evict_empty_heads(now, &mut self.shared, &mut self.uses);
+        let progress = self.memory.free_surplus(now, &mut self.shared, &mut self.uses);
         self.run_to_quiescence(now);
         progress
     }

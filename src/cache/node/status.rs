@@ -386,7 +386,7 @@ impl CacheNode {
         self.memory.demand() + self.overhead_bytes()
     }
 
-    /// Returns the memory that a history's empty heads take in addition to `memory_demand`.
+    /// Returns the memory that a history takes in addition to `memory_demand`.
     pub(crate) fn memory_surplus(&self) -> u64 {
         self.memory.surplus()
     }

@@ -7,6 +7,7 @@ use super::split::has_outlasted;
 use super::stream::Phase;
 use super::{Context, Mutation, Replica, Role};
 use crate::cache::config::PARTITION_BYTES;
+use crate::cache::kind::CacheKind;
 use crate::cache::store::{Store, TOMBSTONE_DIVISOR, TombstoneLifetime};
 use crate::cache::term::Term;
 use crate::cache::version::Version;
@@ -28,9 +29,9 @@ impl Replica {
         self.store.heap_bytes() + self.log.heap_bytes() + self.incoming_store().map_or(0, Store::heap_bytes)
     }
 
-    /// Returns the accounted size of the empty heads in the data and in a partly received snapshot.
-    pub(crate) fn empty_head_bytes(&self) -> u64 {
-        self.store.empty_head_bytes() + self.incoming_store().map_or(0, Store::empty_head_bytes)
+    /// Returns the part of a history's [`Replica::heap_bytes`] that no read can increase.
+    pub(crate) fn ranked_heap_bytes(&self) -> u64 {
+        self.store.ranked_heap_bytes() + self.incoming_store().map_or(0, Store::ranked_heap_bytes)
     }
 
     fn incoming_store(&self) -> Option<&Store> {
@@ -108,6 +109,7 @@ impl Replica {
 
     /// Frees the memory that holds no record: the tombstones that all owners have, whatever their age, and
     /// most of the log. A contested primary or a minority keeps its users' deletes for the merge, as far as they fit.
+    /// A history frees more, because it does not count that memory when it evicts.
     pub(crate) fn reclaim(&mut self, ctx: Context<'_>) {
         let sent = match &self.role {
             Role::Leading(leading) => {
@@ -134,6 +136,12 @@ impl Replica {
             }
         }
         self.log.shrink(self.store.heap_bytes() / LOG_DIVISOR, sent.unwrap_or(u64::MAX));
+        if ctx.kind == CacheKind::Logs {
+            self.store.shed();
+            if let Some(through) = self.replicated_log(ctx) {
+                self.log.shrink(0, through);
+            }
+        }
     }
 
     /// Evicts the writes that all followers have from a large log. A partition may stay idle after a bulk
@@ -157,16 +165,21 @@ impl Replica {
     /// Returns the sequence number up to which no node needs the log, if evicting that far would free memory. An absent
     /// node that has been given up gets a snapshot when it returns.
     pub(super) fn unneeded_log(&self, ctx: Context<'_>) -> Option<u64> {
+        let is_unneeded = |seq: &u64| {
+            self.log.is_releasable(*seq)
+                && ctx.members.departed.missing.is_subset(&ctx.members.departed.given_up)
+        };
+        self.replicated_log(ctx).filter(is_unneeded)
+    }
+
+    /// Returns the sequence number up to which all owners have the log, unless other nodes are about to become owners.
+    fn replicated_log(&self, ctx: Context<'_>) -> Option<u64> {
         let all_have = match &self.role {
             Role::Leading(leading) if leading.in_place => self.stream_watermark(ctx),
             Role::Following(following) if following.incoming.is_none() => following.all_have.as_ref(),
             Role::Leading(_) | Role::Following(_) | Role::Idle => None,
         };
-        let is_unneeded = |seq: &u64| {
-            self.log.is_releasable(*seq)
-                && ctx.members.departed.missing.is_subset(&ctx.members.departed.given_up)
-        };
-        all_have.map(|all_have| all_have.seq).filter(is_unneeded)
+        all_have.map(|all_have| all_have.seq)
     }
 
     /// Sends the low watermark to the followers that lack it, so that they can purge in an idle partition.

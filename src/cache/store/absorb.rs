@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::bag::Bag;
-use super::index::SlotId;
+use super::index::{FREE_DIVISOR, SlotId};
 use super::ledger::Ledger;
 use super::purge::BagTombstone;
 use super::slot::{Change, Slot};
@@ -322,7 +322,11 @@ impl Store {
 
     /// Returns the memory of removed slots to the allocator, if there are enough of them.
     pub(super) fn compact(&mut self) {
-        let Some(renumbering) = self.slots.compact() else { return };
+        self.compact_beyond(FREE_DIVISOR);
+    }
+
+    pub(super) fn compact_beyond(&mut self, divisor: usize) {
+        let Some(renumbering) = self.slots.compact(divisor) else { return };
         self.retention.queue_mut().renumber(&renumbering);
         if let Some(policy) = &mut self.policy {
             policy.renumber(&renumbering, self.slots.len());

@@ -21,6 +21,11 @@ const INDEX_BYTES: usize = 16;
 /// The bytes of a slot in the slab and in the indexes.
 pub(super) const SLOT_BYTES: usize = size_of::<Option<Slot>>() + INDEX_BYTES;
 
+/// A slab is compacted once its free slots are more than its length divided by this.
+pub(super) const FREE_DIVISOR: usize = 4;
+/// The same for a full history, which does not count its free slots when it evicts.
+pub(super) const TIGHT_FREE_DIVISOR: usize = 32;
+
 /// The slots of a store. See the [module documentation](self).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Slots {
@@ -221,10 +226,10 @@ impl Slots {
         self.by_key.retain(|ids| !ids.is_empty());
     }
 
-    /// Returns unused memory to the allocator once a quarter of the slab is free. The caller must then update
-    /// all IDs that it holds.
-    pub(super) fn compact(&mut self) -> Option<Renumbering> {
-        if self.free.len() * 4 <= self.slab.len() {
+    /// Returns unused memory to the allocator once the free slots are more than the slab's length divided by `divisor`.
+    /// The caller must then update all IDs that it holds.
+    pub(super) fn compact(&mut self, divisor: usize) -> Option<Renumbering> {
+        if self.free.len() * divisor <= self.slab.len() {
             return None;
         }
         let mut ids = 0..;

@@ -2,8 +2,8 @@
 //! to find the groups that have been written.
 //!
 //! A journal covers the byte-string keys with one prefix. It starts when a reader first asks for changes, and ends with
-//! the epoch, an eviction or a delete of everything. Within an epoch, a sequence number names the same write on every
-//! node.
+//! the epoch, memory pressure or a delete of everything. Within an epoch, a sequence number names the same write on
+//! every node.
 //!
 //! Invariant: each covered key whose record was put, deleted or expired at or after the sequence number `first` has an
 //! entry with the number of its last change.

@@ -96,7 +96,7 @@ pub(crate) use exchange::Purges;
 pub(crate) use exchange::{Cursor, SnapshotHeader};
 use expiry::Deadlines;
 use heap::HeapCosts;
-use index::{SLOT_BYTES, SlotId, Slots};
+use index::{SLOT_BYTES, SlotId, Slots, TIGHT_FREE_DIVISOR};
 use journal::Journal;
 use ledger::Ledger;
 pub(crate) use ledger::OVERHEAD;
@@ -301,8 +301,8 @@ pub(crate) struct Store {
     /// The state of the eviction policy. `None` if this node has no memory limit and has not evicted for another owner
     /// or received a report of key uses.
     policy: Option<Box<Policy>>,
-    /// The recently changed keys. `None` until `changed_keys` is called, and again after a new epoch, an eviction or a
-    /// delete of everything.
+    /// The recently changed keys. `None` until `changed_keys` is called, and again after a new epoch, memory pressure or
+    /// a delete of everything.
     journal: Option<Box<Journal>>,
     /// The number of records that applied writes have removed.
     removals: u64,
@@ -710,6 +710,21 @@ impl Store {
             + self.retention.merge_heap_bytes()
             + self.journal.as_deref().map_or(0, Journal::heap_bytes)
             + indexes as u64
+    }
+
+    /// Estimates the part of a history's [`Store::heap_bytes`] that no read can increase: the records other than empty
+    /// heads, and what is kept for a merge.
+    pub(crate) fn ranked_heap_bytes(&self) -> u64 {
+        // The fixed overhead is about that of a record's allocation and indexes, whose actual sizes reads can change.
+        let records = self.ledger.record_bytes() - self.ledger.empty_head_bytes();
+        let tombstones = if self.retention.has_skipped_deletes() { self.tombstone_heap_bytes() } else { 0 };
+        records + tombstones + self.retention.merge_heap_bytes()
+    }
+
+    /// Frees what a history's store can do without: the journal, and nearly all unused slots.
+    pub(crate) fn shed(&mut self) {
+        self.journal = None;
+        self.compact_beyond(TIGHT_FREE_DIVISOR);
     }
 
     /// Returns the part of [`Store::heap_bytes`] that the records would take by themselves.

@@ -318,41 +318,85 @@ async fn a_flood_of_new_groups_leaves_other_rooms_their_messages() {
     }
 }
 
-/// Fills a history until it evicts, and returns its rooms with the offset at which they end.
-async fn fill(all: &[History]) -> (Vec<String>, u64) {
-    let chats = rooms(0..30);
-    let mut last = 0;
-    while all.iter().all(|history| history.stats().evictions == 0) {
-        publish_to_each(&all[0], &chats, 4000).await;
-        last += 1;
-        sleep(SECOND).await;
-    }
-    sleep(2 * SECOND).await;
-    (chats, last)
+/// A history that is within a hundredth of its first eviction.
+struct Full {
+    _cluster: (Network, [Muster; 3]),
+    all: Vec<History>,
+    chats: Vec<String>,
+    /// The number of messages in each chat.
+    count: u64,
+    /// With subscribers, the primaries keep track of the changed groups.
+    _subscriptions: Vec<HistorySubscription>,
 }
 
-async fn subscribe_to_empty_groups(history: &History, numbers: Range<usize>, name_len: usize) {
-    let names = Vec::from_iter(numbers.map(|number| format!("{number:0name_len$}")));
-    for batch in names.chunks(20) {
+impl Full {
+    async fn open(limits: [u64; 3]) -> Self {
+        let overfull = Self::with_messages(limits, u64::MAX).await;
+        let full = Self::with_messages(limits, overfull.count * 99 / 100).await;
+        assert!(!full.has_evicted());
+        full
+    }
+
+    /// Publishes `count` messages to each chat, or fewer if the history evicts.
+    async fn with_messages(limits: [u64; 3], count: u64) -> Self {
+        let (network, nodes, all) = open_with(limits).await;
+        let quiet = rooms(1000..1100);
+        let subscribe = |room| all[2].subscribe(room, Start::Now).map(Result::unwrap);
+        let _subscriptions = join_all(quiet.iter().map(subscribe)).await;
+        let mut full =
+            Self { _cluster: (network, nodes), all, chats: rooms(0..10), count: 0, _subscriptions };
+        while full.count < count && !full.has_evicted() {
+            publish_to_each(&full.all[0], &full.chats, 4000).await;
+            full.count += 1;
+            sleep(SECOND / 4).await;
+        }
+        sleep(60 * SECOND).await;
+        full
+    }
+
+    fn has_evicted(&self) -> bool {
+        self.all.iter().any(|history| history.stats().evictions > 0)
+    }
+
+    async fn assert_complete(&self, case: &str) {
+        assert_bounded(&self.all).await;
+        for room in &self.chats {
+            assert_eq!(retained(&self.all[2], room, self.count).await, self.count, "{room}, {case}");
+        }
+    }
+}
+
+/// Subscribes to 8,000 empty groups, `concurrency` at a time, and leaves each again.
+async fn subscribe_to_empty_groups(history: &History, name_len: usize, concurrency: usize) {
+    let names = Vec::from_iter((0..8000).map(|number| format!("{number:0name_len$}")));
+    for batch in names.chunks(concurrency) {
         join_all(batch.iter().map(|name| history.subscribe(name, Start::Now).map(Result::unwrap))).await;
     }
 }
 
-// Catches: the heads that reads create, if they take any of the messages' memory or have no limit.
+// Catches: the heads that reads create, or their entries in a journal or a replication log, if they take the memory of
+// messages or have no limit.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_flood_of_subscriptions_to_empty_groups_evicts_no_message() {
     for limits in [[4 * LIMIT; 3], [4 * LIMIT, 100 * LIMIT, 100 * LIMIT]] {
-        for name_len in [8, 500] {
-            let (_network, _nodes, all) = open_with(limits).await;
-            let (chats, last) = fill(&all).await;
-            let counts = || join_all(chats.iter().map(|room| retained(&all[2], room, last)));
-            let before = counts().await;
-            subscribe_to_empty_groups(&all[1], 0..8000, name_len).await;
-            assert_bounded(&all).await;
-            assert_eq!(counts().await, before, "names of {name_len} B, {limits:?}");
+        for (name_len, concurrency) in [(8, 2000), (500, 20)] {
+            let full = Full::open(limits).await;
+            subscribe_to_empty_groups(&full.all[1], name_len, concurrency).await;
+            full.assert_complete(&format!("names of {name_len} B, {limits:?}")).await;
         }
     }
+}
+
+// Catches: reads in flight whose heads, tombstones or slots count as the messages' memory.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn concurrent_reads_of_empty_groups_evict_no_message() {
+    let full = Full::open([4 * LIMIT; 3]).await;
+    let read = |number| full.all[1].read(format!("{number:0500}"), Start::Now, 1).map(Result::unwrap);
+    join_all((0..5000).map(read)).await;
+    sleep(2 * SECOND).await;
+    full.assert_complete("concurrent reads").await;
 }
 
 // Catches: empty groups that came first, and keep the memory that the messages need later.
@@ -360,9 +404,11 @@ async fn a_flood_of_subscriptions_to_empty_groups_evicts_no_message() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_history_holds_as_many_messages_after_a_flood_of_subscriptions() {
     let mut totals = Vec::new();
-    for flood in [0, 8000] {
+    for is_flooded in [false, true] {
         let (_network, _nodes, all) = open_with([4 * LIMIT; 3]).await;
-        subscribe_to_empty_groups(&all[1], 0..flood, 500).await;
+        if is_flooded {
+            subscribe_to_empty_groups(&all[1], 500, 20).await;
+        }
         let chats = rooms(0..30);
         // The most that the history has held. An eviction frees more than the next message needs.
         let mut most = 0;
@@ -384,13 +430,12 @@ async fn a_history_holds_as_many_messages_after_a_flood_of_subscriptions() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_subscribers_of_empty_groups_outlast_a_flood_in_a_full_history() {
-    let (_network, _nodes, all) = open_with([4 * LIMIT; 3]).await;
-    fill(&all).await;
+    let Full { all, .. } = &Full::open([4 * LIMIT; 3]).await;
     let inboxes = rooms(100..300);
     let subscribe = |room| all[2].subscribe(room, Start::Now).map(Result::unwrap);
     let mut subscriptions = join_all(inboxes.iter().map(subscribe)).await;
     sleep(60 * SECOND).await;
-    subscribe_to_empty_groups(&all[1], 0..8000, 8).await;
+    subscribe_to_empty_groups(&all[1], 8, 20).await;
     for (inbox, subscription) in inboxes.iter().zip(&mut subscriptions) {
         all[0].publish(inbox, "first").await.unwrap();
         assert_eq!(next(subscription).await, "first", "{inbox}");
@@ -401,14 +446,12 @@ async fn the_subscribers_of_empty_groups_outlast_a_flood_in_a_full_history() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_flood_of_reads_evicts_no_message() {
-    let (_network, _nodes, all) = open_with([4 * LIMIT; 3]).await;
-    let (chats, last) = fill(&all).await;
-    let counts = || join_all(chats.iter().map(|room| retained(&all[2], room, last)));
-    let before = counts().await;
-    for _ in 0..400 {
-        join_all(chats.iter().map(|room| all[1].read(room, Start::Now, 1).map(Result::unwrap))).await;
+    let full = Full::open([4 * LIMIT; 3]).await;
+    let quiet = rooms(1000..1100);
+    for _ in 0..120 {
+        join_all(quiet.iter().map(|room| full.all[1].read(room, Start::Now, 1).map(Result::unwrap))).await;
     }
-    assert_eq!(counts().await, before);
+    full.assert_complete("reads").await;
 }
 
 // Catches: keys that are evicted, that grow without a limit, or that are refused for good.

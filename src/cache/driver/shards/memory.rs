@@ -4,7 +4,7 @@
 //! hand moves over the shards as in CLOCK, one lock at a time.
 //!
 //! A shard's *demand* is the heap memory that it will need once its evictions in progress are complete. Its
-//! *surplus* is the memory that a history's empty heads take in addition, as long as the node has it free.
+//! *surplus* is the memory that a history takes in addition, mostly for reads, as long as the node has it free.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
@@ -111,7 +111,7 @@ impl Eviction {
         match hosted.kind {
             CacheKind::Records => self.shrink_replicas(driver, hosted, &mut effects),
             CacheKind::Logs => {
-                self.evict_empty_heads(driver, hosted, &mut effects);
+                self.free_surplus(driver, hosted, &mut effects);
                 self.trim_logs(driver, hosted, &mut effects);
             }
         }
@@ -157,11 +157,11 @@ impl Eviction {
         }
     }
 
-    /// Evicts empty heads until the rest fit in the free memory, or in their reserves.
-    fn evict_empty_heads(&self, driver: &Driver, hosted: &HostedCache, effects: &mut Effects) {
+    /// Frees the surplus of a history, until the rest fits in the free memory.
+    fn free_surplus(&self, driver: &Driver, hosted: &HostedCache, effects: &mut Effects) {
         self.sweep(hosted, |cell| {
-            let evict = |state: &mut ShardState| state.node.evict_empty_heads(driver.now());
-            self.has_excess_surplus().then(|| hosted.step(driver, cell, effects, evict))
+            let free = |state: &mut ShardState| state.node.free_surplus(driver.now());
+            self.has_excess_surplus().then(|| hosted.step(driver, cell, effects, free))
         });
     }
 

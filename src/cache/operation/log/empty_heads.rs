@@ -9,23 +9,27 @@ use crate::cache::kind::is_empty_head;
 use crate::cache::store::Store;
 use crate::cache::term::Term;
 
-/// One eviction takes the empty heads' bytes divided by this, so that deletes are replicated in batches.
-const EVICTION_DIVISOR: u64 = 16;
-
-/// Returns the memory that is attributed to empty heads of this accounted size. The added quarter covers what an
-/// eviction leaves behind for a while: the unused slots, and the delete in the replication log.
-pub(crate) fn charge(bytes: u64) -> u64 {
-    bytes + bytes / 4
+/// Returns the accounted size that the empty heads of a replica may always have. The rest of the reserve is for its
+/// unused slots.
+fn limit(order: Order) -> u64 {
+    order.reserve() / 4 * 3
 }
 
-/// Returns the keys of the next empty heads to evict, which take at most `max_bytes`, or none if they are within their
-/// reserve. The caller must delete them in its next write, which the store then treats as an eviction.
+/// Returns the bytes by which the empty heads exceed their part of the reserve.
+pub(crate) fn excess_bytes(store: &Store, order: Order) -> u64 {
+    store.empty_head_bytes().saturating_sub(limit(order))
+}
+
+/// Returns the keys of the next empty heads to evict, which take at most `max_bytes`, or none if they have no excess.
+/// The caller must delete them in its next write, which the store then treats as an eviction.
 pub(crate) fn plan(store: &mut Store, order: Order, max_bytes: u64) -> Vec<Term> {
-    let bytes = store.empty_head_bytes();
-    if charge(bytes) <= order.reserve() {
+    let excess = excess_bytes(store, order);
+    if excess == 0 {
         return Vec::new();
     }
-    let keys = plan_among(store, max_bytes.min(bytes.div_ceil(EVICTION_DIVISOR)), is_empty_head);
+    // Only a part of the excess goes, because the rest may fit in the free memory. The second term ensures a batch.
+    let bytes = excess / 4 + limit(order).div_ceil(16);
+    let keys = plan_among(store, bytes.min(max_bytes), is_empty_head);
     if !keys.is_empty() {
         store.expect_eviction();
     }

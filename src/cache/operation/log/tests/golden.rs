@@ -45,7 +45,7 @@ fn edits() -> Edits {
 }
 
 fn message_with_provenance() -> Stored {
-    Stored { offset: 5, bytes_before: 6, payload: "p".into(), provenance: Trailer(Some(provenance())) }
+    Stored { offset: 5, bytes_before: 6, payload: Bytes::from("p"), provenance: Trailer(Some(provenance())) }
 }
 
 /// Returns a head that was written outside the majority, after a merge.
@@ -120,13 +120,19 @@ fn commands_and_results() {
     check_result("log-appended", appended());
     check_result(
         "log-page",
-        LogPage { extent: extent(), from: 5, start: 6, payloads: vec!["p".into()], extras: Trailer(None) },
+        LogPage {
+            extent: extent(),
+            from: 5,
+            start: 6,
+            payloads: vec![Bytes::from("p")],
+            extras: Trailer(None),
+        },
     );
 }
 
 #[test]
 fn stored_records() {
-    let message = Stored { offset: 5, bytes_before: 6, payload: "p".into(), provenance: Trailer(None) };
+    let message = Stored { offset: 5, bytes_before: 6, payload: Bytes::from("p"), provenance: Trailer(None) };
     check_record("log-message", Slot::message(&extent().segments[0], 5), message);
     check_record("log-key", Slot::Key(&"k".into(), None), mark(4));
     check_record("log-key-in-epoch", Slot::Key(&"k".into(), Some(300)), mark(4));
@@ -162,7 +168,7 @@ fn the_results_of_merges_and_edits() {
             extent: extent(),
             from: 5,
             start: 6,
-            payloads: vec!["p".into()],
+            payloads: vec![Bytes::from("p")],
             extras: Trailer(Some(extras)),
         }
     };
@@ -179,7 +185,7 @@ fn a_record_and_a_page_with_headers() {
     let rest = Trailer(Some((Edits::default(), Trailer(Some(header_table())))));
     let extras = Trailer(Some(read::Extras { formers: [].into(), rest }));
     let page =
-        LogPage { extent: extent(), from: 5, start: 6, payloads: vec!["p".into(), "q".into()], extras };
+        LogPage { extent: extent(), from: 5, start: 6, payloads: vec![Bytes::from("p"), "q".into()], extras };
     check_result("log-page-with-headers", page);
 }
 

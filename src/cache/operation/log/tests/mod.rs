@@ -72,9 +72,11 @@ fn in_first_layout(writes: &[Write]) -> Vec<Write> {
         let (start, rest) = postcard::take_from_bytes::<(bool, &[u8], u32)>(bytes_of(&key)).unwrap();
         match start {
             (true, ..) => Some(put(key, &Head { split: Trailer(None), ..decode(value).unwrap() }, deadline)),
-            (_, _, Slot::MESSAGE) => {
-                Some(put(key, &Stored { provenance: Trailer(None), ..decode(value).unwrap() }, deadline))
-            }
+            (_, _, Slot::MESSAGE) => Some(put(
+                key,
+                &Stored::<Bytes> { provenance: Trailer(None), ..decode(value).unwrap() },
+                deadline,
+            )),
             (_, _, Slot::WRITER) if postcard::from_bytes::<(u64, Mark)>(rest).is_ok() => None,
             _ => Some(write.clone()),
         }

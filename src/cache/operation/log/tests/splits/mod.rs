@@ -312,15 +312,19 @@ fn golden_bytes_of_the_extensions() {
         lifetime,
         headers: Trailer(None),
     };
-    let stored =
-        Stored { offset: 1, bytes_before: 2, payload: "p".into(), provenance: Trailer(Some(provenance)) };
+    let stored = Stored {
+        offset: 1,
+        bytes_before: 2,
+        payload: Bytes::from("p"),
+        provenance: Trailer(Some(provenance)),
+    };
     check(stored, &[1, 2, 1, b'p'], &[3, 4, 5, 1, 1, b'k', 1, 8, 9, 6, 7]);
     let mut head = Head::empty(7);
     head.demote();
     head.absorb(mark);
     check(head, &[1, 7, 0, 1, 1, 0, 0, 0, 0, 0, 0], &[1, 1, 8, 9]);
     let extras = Trailer(Some(read::Extras { formers: [(4, mark)].into(), rest: Trailer(None) }));
-    let page = LogPage { extent: Extent::empty(7), from: 2, start: 3, payloads: Vec::new(), extras };
+    let page: LogPage = LogPage { extent: Extent::empty(7), from: 2, start: 3, payloads: Vec::new(), extras };
     check(page, &[1, 7, 0, 1, 1, 0, 2, 3, 0], &[1, 4, 8, 9]);
     let retention = Retention { max_messages: 1, max_bytes: 3, max_age: lifetime, key_ttl: Duration::ZERO };
     check(Action::Merge(retention), &[], &[2, 1, 3, 6, 7, 0, 0]);
