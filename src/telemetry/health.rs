@@ -161,7 +161,7 @@ pub(crate) fn health(driver: &Driver) -> Health {
 }
 
 /// Evaluates only the check `serving`, whose cost does not grow with the partitions of the caches.
-#[cfg(feature = "websocket")]
+#[cfg(any(feature = "websocket", feature = "http-api"))]
 pub(crate) fn serving(driver: &Driver) -> Check {
     if driver.is_stopped() {
         return Check::new(vec![Reason::Stopped]);
