@@ -31,7 +31,8 @@ impl Cluster {
 /// Returns `"fencing"` if the write is acknowledged, because the successor takes over from a position that
 /// lacks it. Returns `"schedule"` if the script does not reach the intended state.
 pub fn written_behind_a_promise(rules: Rules) -> Result<(), Violation> {
-    let config = CacheConfig::new("fencing").partitions(1).replicas(3);
+    // No time passes in this schedule, so the successor must not have to wait for the old primary's lease.
+    let config = CacheConfig::new("fencing").partitions(1).replicas(3).require_majority(false);
     let mut cluster = Cluster::new(Setup::scripted(3, config, rules, 1));
     let partition = PartitionId::new(0);
     cluster.healing = true;
