@@ -45,9 +45,10 @@ pub struct HistoryConfig {
     /// How long a message is retained. Range: 1 ms to 1 year. Default: 1 hour.
     #[serde(with = "input::duration")]
     pub max_age: Duration,
-    /// The most memory that all groups take on this node, replicas included. Beyond it, expired groups go first,
+    /// The memory for all groups on this node, replicas included. Beyond it, expired groups go first,
     /// and then the largest groups lose their oldest messages. Groups that are down to their newest message are
-    /// spared in up to half of it, and idempotency keys are [never evicted](crate::history#limits).
+    /// spared in up to half of it, and idempotency keys are never evicted. Empty groups and newly received replicas
+    /// can take [up to 320 MiB more](crate::history#limits).
     /// Range: 2 MiB to 1 TiB. Default: 256 MiB.
     #[serde(deserialize_with = "input::bytes")]
     pub max_memory: u64,

@@ -143,11 +143,22 @@
 //!    removals and clears go with those. The latest ones that the other side of a split may need stay, in up to a
 //!    quarter of that memory for each kind. If a side has more of them, the heal can restore the earlier ones' messages.
 //!
-//! **Groups that have only been read** or subscribed to take no memory from the others, so they cause none of these
-//! evictions. Up to a sixteenth of `max_memory` is set aside for them, which by default holds about 60,000 with short
-//! names in the whole cluster. More of them can use the node's free memory. When there is none, those in least use are
-//! evicted, and a subscription counts as one use in 30 s. They had no message to lose, but following or resuming in one
-//! gives `Lost`, after each eviction. Raise `max_memory` if a full history has more such groups with subscribers.
+//! Two things may take memory beyond `max_memory`, so that they cause none of these evictions:
+//!
+//! | memory for | at most | by default |
+//! |---|---|--:|
+//! | the replicas that the node has received in the last ten minutes | `max_memory`, up to 256 MiB | 256 MiB |
+//! | empty groups, which a read or a subscription creates | a quarter of that | 64 MiB |
+//!
+//! **Received replicas.** When a node crashes, is cut off or shuts down, the others take over its replicas at once. They
+//! evict for those only if it has not returned or been replaced within ten minutes. A replica counts with its size on
+//! arrival, so a busy history can also use this memory for newer messages after a rollout.
+//!
+//! **Empty groups** also have up to a sixteenth of `max_memory` set aside, and the node's free memory. By default, three
+//! full nodes hold about 500,000 with short names. Beyond that, those in least use are evicted, and a subscription counts
+//! as one use in 30 s. A position in an evicted empty group stays valid until the group's replicas change, for a week at
+//! most, and gives `Lost` afterwards. Rarely, it ends earlier: each group that is evicted with its messages ends the
+//! positions of about one in 65,000 such groups on its node.
 //!
 //! **Idempotency keys** are not evicted, and neither is the head of a group that has one. A key takes about 250 bytes,
 //! plus twice its own length and that of the group's name. Once they take three quarters of a full node, the node's

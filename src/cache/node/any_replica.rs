@@ -243,12 +243,12 @@ impl Replica {
         either!(self, replica => replica.heap_bytes())
     }
 
-    pub(super) fn ranked_heap_bytes(&self) -> u64 {
+    /// Returns the replica unless it is `Strong`, which that of a history never is.
+    pub(super) fn plain(&self) -> Option<&replica::Replica> {
         match self {
-            Replica::Plain(replica) => replica.ranked_heap_bytes(),
-            // No history is `Strong`.
+            Replica::Plain(replica) => Some(replica),
             #[cfg(feature = "consensus")]
-            Replica::Strong(replica) => replica.heap_bytes(),
+            Replica::Strong(_) => None,
         }
     }
 

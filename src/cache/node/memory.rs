@@ -15,9 +15,11 @@
 //! * **Memory that is about to be freed is no demand**: those tombstones, and the records whose eviction has
 //!   been requested. Otherwise the shard would keep evicting while it waits for other nodes.
 //! * **No read evicts the messages of a history.** The demand of its replica is therefore only the records that have a
-//!   rank, plus a fixed reserve. The reserve is for all that reads can increase: [empty heads](empty_heads), their
-//!   tombstones, unused slots, the journal and the log. What those take beyond it is the *surplus*, which the driver adds
-//!   up separately. It may use free memory, and is otherwise freed without evicting any other record.
+//!   rank, plus a fixed reserve. The reserve is for all that reads can increase: [empty heads](empty_heads), and the
+//!   *surplus* of tombstones, unused slots, the journal and the log. The driver adds up separately what those take beyond
+//!   it. If that is too much, it is freed without evicting any other record.
+//! * **No short outage evicts them either.** A replica that has just arrived raises the limit by its
+//!   [credit](super::transfer_credit).
 
 use std::time::Duration;
 
@@ -26,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use super::any_replica::Replica;
 use super::shared::Shared;
 use super::tagged::Message;
+use super::transfer_credit::TransferCredit;
 use super::uses::UseReports;
 use crate::cache::config::{PARTITION_BYTES, WriteMode};
 use crate::cache::kind::CacheKind;
@@ -37,6 +40,7 @@ use crate::cache::operation::{WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Context, OwnerState};
 use crate::cache::term::Term;
+use crate::runtime::timing::earliest;
 use crate::transport::Lane;
 use crate::types::Peer;
 
@@ -127,6 +131,27 @@ impl Requested {
     }
 }
 
+/// The bytes that a history reports beside its demand, for one replica or for a shard.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct HistoryUsage {
+    /// The heap bytes beyond the reserve that pressure would free without an eviction.
+    pub(crate) surplus: u64,
+    /// The bytes by which the empty heads exceed their reserve, once their eviction in progress is complete.
+    pub(crate) empty_heads: u64,
+    /// The bytes of the replicas that have just arrived.
+    pub(crate) credit: u64,
+}
+
+impl HistoryUsage {
+    /// Updates this sum for a `part` of it that changes to `new`.
+    fn replace_part(&mut self, part: &mut Self, new: Self) {
+        self.surplus = self.surplus - part.surplus + new.surplus;
+        self.empty_heads = self.empty_heads - part.empty_heads + new.empty_heads;
+        self.credit = self.credit - part.credit + new.credit;
+        *part = new;
+    }
+}
+
 /// The memory account of one replica.
 #[derive(Debug, Default)]
 struct Account {
@@ -141,10 +166,10 @@ struct Account {
     ignored: u8,
     /// Set in a history, from a survey until the next eviction.
     census: Option<Box<Census>>,
-    /// The heap bytes of a history's replica beyond its demand, except for those that are about to be freed.
-    surplus: u64,
+    usage: HistoryUsage,
+    credit: TransferCredit,
     /// The eviction of empty heads that is in progress.
-    surplus_requested: Option<Requested>,
+    heads_requested: Option<Requested>,
 }
 
 /// The memory state of a shard.
@@ -154,14 +179,16 @@ pub(super) struct Memory {
     accounts: Vec<Account>,
     /// The sum of the accounts' demands.
     demand: u64,
-    /// The sum of the accounts' surpluses.
-    surplus: u64,
+    /// The sum of the accounts' usages.
+    usage: HistoryUsage,
     /// The number of accounts whose replica is held.
     held: u64,
     /// The end of the pressure, if there is any.
     pressure_until: Option<Duration>,
-    /// When the timer is due.
+    /// When the timer of the pressure is due.
     wake: Option<Duration>,
+    /// No account's credit ends before this time.
+    credit_end: Option<Duration>,
     /// When the primaries may next be asked to refuse idempotency keys.
     next_key_refusal: Duration,
     /// The number of keys that this shard's primaries have evicted.
@@ -227,9 +254,8 @@ impl Memory {
         self.demand
     }
 
-    /// Returns the heap bytes that a history's replicas take beyond their demand.
-    pub(super) fn surplus(&self) -> u64 {
-        self.surplus
+    pub(super) fn history_usage(&self) -> HistoryUsage {
+        self.usage
     }
 
     /// Returns the number of replicas that share the demand.
@@ -243,7 +269,7 @@ impl Memory {
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Duration> {
-        self.wake
+        earliest(self.wake, self.credit_end)
     }
 
     /// Updates a replica's account after an input. Under pressure, first frees the tombstones and log entries that the
@@ -273,32 +299,38 @@ impl Memory {
             account.ignored =
                 if ended.is_served(store.removals()) { 0 } else { account.ignored.saturating_add(1) };
         }
-        account.surplus_requested.take_if(|request| request.has_ended(store.removals(), now));
+        account.heads_requested.take_if(|request| request.has_ended(store.removals(), now));
         let mut leaving = account.requested.map_or(0, |request| request.bytes);
         let is_held = replica.state() != OwnerState::Absent;
-        let (demand, surplus) = if is_held && shared.settings.kind == CacheKind::Logs {
+        let demand = if shared.settings.kind == CacheKind::Logs
+            && let Some(replica) = replica.plain()
+        {
             let order = Order::of(&shared.settings.config);
             let census_bytes = account.census.as_deref().map_or(0, Census::heap_bytes);
             let ranked = replica.ranked_heap_bytes();
-            let surplus = if !under_pressure {
-                replica.heap_bytes().saturating_sub(ranked + order.reserve())
-            } else if account.surplus_requested.is_none() {
-                // The rest has been freed, or will be once it is replicated.
-                empty_heads::excess_bytes(store, order)
-            } else {
+            let excess = empty_heads::excess_bytes(store, order);
+            let empty_heads =
+                excess.saturating_sub(account.heads_requested.map_or(0, |request| request.bytes));
+            // Under pressure, the surplus has been freed, or will be once it is replicated.
+            let surplus = if under_pressure {
                 0
+            } else {
+                replica.heap_bytes().saturating_sub(ranked + order.reserve() + excess)
             };
-            (ranked.saturating_sub(leaving) + order.reserve() + census_bytes, surplus)
+            account.credit.update(replica, now);
+            self.credit_end = earliest(self.credit_end, account.credit.poll_timeout());
+            let usage = HistoryUsage { surplus, empty_heads, credit: account.credit.bytes() };
+            self.usage.replace_part(&mut account.usage, usage);
+            // The reserve counts without a replica too, so that taking one over needs no memory beyond its credit.
+            ranked.saturating_sub(leaving) + order.reserve() + census_bytes
         } else {
             if under_pressure && !store.retention().has_skipped_deletes() {
                 leaving += store.tombstone_heap_bytes();
             }
-            (replica.heap_bytes().saturating_sub(leaving), 0)
+            replica.heap_bytes().saturating_sub(leaving)
         };
         self.demand = self.demand - account.demand + demand;
         account.demand = demand;
-        self.surplus = self.surplus - account.surplus + surplus;
-        account.surplus = surplus;
         self.held = self.held + u64::from(is_held) - u64::from(account.is_held);
         account.is_held = is_held;
     }
@@ -384,15 +416,27 @@ impl Memory {
     }
 
     /// Implements [`CacheNode::free_surplus`](super::CacheNode::free_surplus).
-    pub(super) fn free_surplus(&mut self, now: Duration, shared: &mut Shared, uses: &mut UseReports) -> bool {
-        if self.surplus == 0 {
-            return false;
-        }
-        let mut progress = self.pressure_until.is_none();
+    pub(super) fn free_surplus(&mut self, now: Duration, shared: &mut Shared, uses: &mut UseReports) {
         self.begin_pressure(now, shared);
         for index in 0..shared.replicas.len() {
             self.account(index, now, shared, uses);
-            if self.request_surplus(index, now, shared).is_some() {
+        }
+    }
+
+    /// Implements [`CacheNode::evict_empty_heads`](super::CacheNode::evict_empty_heads).
+    pub(super) fn evict_empty_heads(
+        &mut self,
+        now: Duration,
+        shared: &mut Shared,
+        uses: &mut UseReports,
+    ) -> bool {
+        if self.usage.empty_heads == 0 {
+            return false;
+        }
+        self.free_surplus(now, shared, uses);
+        let mut progress = false;
+        for index in 0..shared.replicas.len() {
+            if self.request_empty_heads(index, now, shared).is_some() {
                 self.account(index, now, shared, uses);
                 progress = true;
             }
@@ -400,27 +444,28 @@ impl Memory {
         progress
     }
 
-    /// Has the primary evict some of a replica's empty heads. Returns `None` if there is no surplus, or it cannot now.
-    fn request_surplus(&mut self, index: usize, now: Duration, shared: &mut Shared) -> Option<()> {
-        let account = self.accounts.get_mut(index).filter(|account| account.surplus > 0)?;
+    /// Has the primary evict some of a replica's empty heads. Returns `None` if they have no excess, or it cannot now.
+    fn request_empty_heads(&mut self, index: usize, now: Duration, shared: &mut Shared) -> Option<()> {
+        let account = self.accounts.get_mut(index).filter(|account| account.heads_requested.is_none())?;
         let replica = shared.replicas.get(index)?;
         let primary = replica.config()?.epoch.primary.clone();
-        if !can_evict(&primary, replica, shared) {
+        let order = Order::of(&shared.settings.config);
+        let bytes = empty_heads::batch_bytes(replica.store(), order).min(MAX_EVICTION_BYTES);
+        if bytes == 0 || !can_evict(&primary, replica, shared) {
             return None;
         }
         let removals = replica.store().removals();
         let until = now.saturating_add(PRESSURE);
-        account.surplus_requested = Some(Requested { bytes: account.surplus, removals, margin: 0, until });
-        let order = Order::of(&shared.settings.config);
+        account.heads_requested = Some(Requested { bytes, removals, margin: 0, until });
         if primary == shared.settings.me {
-            self.evict_surplus(index, order, now, shared);
+            self.delete_empty_heads(index, order, now, shared);
         } else {
             send_trim(primary, index, Request::EvictEmptyHeads, shared);
         }
         Some(())
     }
 
-    fn evict_surplus(&mut self, index: usize, order: Order, now: Duration, shared: &mut Shared) {
+    fn delete_empty_heads(&mut self, index: usize, order: Order, now: Duration, shared: &mut Shared) {
         self.delete_planned(index, now, shared, |replica, _| {
             Some(empty_heads::plan(replica.store_mut()?, order, MAX_EVICTION_BYTES))
         });
@@ -435,10 +480,7 @@ impl Memory {
         shared: &mut Shared,
         uses: &mut UseReports,
     ) {
-        self.begin_pressure(now, shared);
-        for index in 0..shared.replicas.len() {
-            self.account(index, now, shared, uses);
-        }
+        self.free_surplus(now, shared, uses);
         let order = Order::of(&shared.settings.config);
         for (account, replica) in self.accounts.iter_mut().zip(shared.replicas.iter()) {
             let store = replica.store();
@@ -515,7 +557,7 @@ impl Memory {
             }
             Request::EvictEmptyHeads => {
                 self.begin_pressure(now, shared);
-                self.evict_surplus(index, trim.request.order(), now, shared);
+                self.delete_empty_heads(index, trim.request.order(), now, shared);
             }
             Request::RefuseKeys => refuse_keys(index, now, shared),
         }
@@ -595,25 +637,31 @@ impl Memory {
         shared: &mut Shared,
         plan: impl FnOnce(&mut Replica, Context<'_>) -> Option<Vec<Term>>,
     ) -> bool {
+        let keys = shared.with_replica(index, now, |replica, context| plan(replica, context.base));
+        let Some(keys) = keys.flatten().filter(|keys| !keys.is_empty()) else { return false };
+        if shared.settings.kind == CacheKind::Logs {
+            let memory_share = share_of_limit(shared);
+            shared.first_epochs.handle_eviction(&keys, memory_share);
+        }
         let id = shared.next_id();
-        let deadline = now.saturating_add(PRESSURE);
-        let evicted = shared.with_replica(index, now, |replica, context| {
-            let keys = plan(replica, context.base)?;
-            if keys.is_empty() {
-                return None;
-            }
-            let count = keys.len() as u64;
-            let delete = WriteCommand::Basic(WriteOp::DeleteKeys(keys));
-            let result = replica.write(id, delete, WriteMode::Async, deadline, context);
-            Some(if result.is_ok() { count } else { 0 })
+        let count = keys.len() as u64;
+        let delete = WriteCommand::Basic(WriteOp::DeleteKeys(keys));
+        let result = shared.with_replica(index, now, |replica, context| {
+            replica.write(id, delete, WriteMode::Async, now.saturating_add(PRESSURE), context)
         });
-        let Some(count) = evicted.flatten() else { return false };
-        self.evicted += count;
+        if result.is_some_and(|result| result.is_ok()) {
+            self.evicted += count;
+        }
         true
     }
 
-    /// Ends the pressure when its time is over, and lets the backups of idle partitions purge.
-    pub(super) fn handle_timeout(&mut self, now: Duration, shared: &mut Shared) {
+    /// Ends the credits and the pressure when their time is over, and lets the backups of idle partitions purge.
+    pub(super) fn handle_timeout(&mut self, now: Duration, shared: &mut Shared, uses: &mut UseReports) {
+        if self.credit_end.take_if(|end| *end <= now).is_some() {
+            for index in 0..shared.replicas.len() {
+                self.account(index, now, shared, uses);
+            }
+        }
         if self.wake.take_if(|wake| *wake <= now).is_none() {
             return;
         }

@@ -92,6 +92,7 @@ mod commands;
 mod deferred;
 mod effect;
 mod expiry;
+mod first_epochs;
 mod foundings;
 mod loads;
 mod membership;
@@ -117,12 +118,14 @@ mod tagged;
 #[cfg(test)]
 mod tests;
 mod told_configs;
+mod transfer_credit;
 mod uses;
 mod waivers;
 
 pub(crate) use effect::{CacheEffect, Shard};
 pub use effect::{PartitionStatus, Readiness};
 pub(crate) use loads::LOAD_LEASE;
+pub(crate) use memory::HistoryUsage;
 pub(crate) use message::CacheMessage;
 #[cfg(test)]
 pub(crate) use message::ForwardOptions;
@@ -603,7 +606,7 @@ impl CacheNode {
         self.expire(now);
         self.refresh_if_stale(now);
         self.expiry.handle_timeout(now);
-        self.memory.handle_timeout(now, &mut self.shared);
+        self.memory.handle_timeout(now, &mut self.shared, &mut self.uses);
         self.uses.handle_timeout(now, &mut self.shared);
         self.strong(now).handle_timeout();
         if self.shared.membership.handle_timeout(now) {
@@ -919,12 +922,17 @@ impl CacheNode {
         progress
     }
 
-    /// Frees some of a history's surplus. Returns `false` if there is none, or it awaits other nodes.
-    pub(crate) fn free_surplus(&mut self, now: Duration) -> bool {
-        if self.closed {
-            return false;
+    /// Frees a history's surplus, if this shard has any.
+    pub(crate) fn free_surplus(&mut self, now: Duration) {
+        if self.memory.history_usage().surplus > 0 {
+            self.memory.free_surplus(now, &mut self.shared, &mut self.uses);
+            self.run_to_quiescence(now);
         }
-        let progress = self.memory.free_surplus(now, &mut self.shared, &mut self.uses);
+    }
+
+    /// Evicts some of a history's empty heads. Returns `false` if they have no excess, or await other nodes.
+    pub(crate) fn evict_empty_heads(&mut self, now: Duration) -> bool {
+        let progress = self.memory.evict_empty_heads(now, &mut self.shared, &mut self.uses);
         self.run_to_quiescence(now);
         progress
     }

@@ -242,7 +242,7 @@ impl Server {
         if lacks_lease {
             return Some(Err(CacheError::NotActive { partition }));
         }
-        if let Err(error) = shared.prepare_write(index, &mut op) {
+        if let Err(error) = shared.prepare_write(index, &mut op, now) {
             return Some(Err(error));
         }
         if is_full {

@@ -7,6 +7,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::any_replica::{InputContext, Replica};
 use super::commands::{ForwardCommand, lane_for};
+use super::first_epochs::FirstEpochs;
 use super::loads::Loads;
 use super::membership::{Membership, MembershipContext};
 use super::outbox::Outbox;
@@ -36,6 +37,7 @@ pub(super) struct Shared {
     pub(super) replicas: Replicas,
     pub(super) outbox: Outbox,
     pub(super) lease: ReadLease,
+    pub(super) first_epochs: FirstEpochs,
     loads: Loads,
     /// The last ID assigned to a local or forwarded operation.
     last_id: u64,
@@ -50,12 +52,14 @@ impl Shared {
         let replicas = Replicas::new(&settings, now);
         #[cfg(feature = "consensus")]
         let replicas = replicas.with_strong(Strong::new(&settings, opened as u32, seed, now));
+        let own_seed = xxh3_64_with_seed(settings.me.to_string().as_bytes(), seed ^ opened);
         Self {
             membership: Membership::new(&settings, opened as u32),
             replicas,
             outbox: Outbox::default(),
             lease: ReadLease::new(false),
-            loads: Loads::new(xxh3_64_with_seed(settings.me.to_string().as_bytes(), seed ^ opened)),
+            first_epochs: FirstEpochs::new(own_seed),
+            loads: Loads::new(own_seed),
             // IDs start at 16 times the opening time in microseconds. That counter grows faster than operations
             // arrive, so IDs never collide with those of an earlier opening.
             last_id: opened << 4,
@@ -245,7 +249,12 @@ impl Shared {
     /// # Errors
     /// [`CacheError::NotActive`] for a log command while the other side of a split may still have to be
     /// merged. A read would report that side's messages as lost, and an append would discard them.
-    pub(super) fn prepare_write(&mut self, index: usize, write: &mut WriteCommand) -> Result<(), CacheError> {
+    pub(super) fn prepare_write(
+        &mut self,
+        index: usize,
+        write: &mut WriteCommand,
+        now: Duration,
+    ) -> Result<(), CacheError> {
         self.fence_loads(self.replicas.partition_at(index), write);
         let WriteCommand::Log(log) = write else { return Ok(()) };
         let Some(replica) = self.replicas.get(index) else { return Ok(()) };
@@ -258,6 +267,9 @@ impl Shared {
             return Err(CacheError::NotActive { partition: self.replicas.partition_at(index) });
         }
         log.serving = replica.serving().cloned();
+        if let Some(serving) = &log.serving {
+            log.first_epoch = self.first_epochs.of(&log.log, serving, now);
+        }
         let is_minority = participants.side.shortfall_in_cache.is_some();
         log.in_minority = if is_minority { Some(self.replicas.partition_at(index)) } else { None };
         let is_half = |shortfall: Shortfall| 2 * shortfall.present == participants.side.voters.len();

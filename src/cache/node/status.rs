@@ -11,7 +11,7 @@ use crate::types::{Peer, VecSet};
 
 use super::any_replica::Replica;
 use super::effect::{PartitionStatus, Readiness};
-use super::{CacheNode, memory};
+use super::{CacheNode, HistoryUsage, memory};
 
 /// The time allowed for creating a partition or replacing its lost owners. The slowest case is a `Strong` cache, which
 /// waits about 2 s for leases and an election.
@@ -386,9 +386,9 @@ impl CacheNode {
         self.memory.demand() + self.overhead_bytes()
     }
 
-    /// Returns the memory that a history takes in addition to `memory_demand`.
-    pub(crate) fn memory_surplus(&self) -> u64 {
-        self.memory.surplus()
+    /// Returns the memory that a history takes or may take in addition to `memory_demand`.
+    pub(crate) fn history_usage(&self) -> HistoryUsage {
+        self.memory.history_usage()
     }
 
     /// Estimates the memory that eviction cannot free: the fixed cost of the partitions, and the retained replies.

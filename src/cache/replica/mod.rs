@@ -285,6 +285,11 @@ impl Replica {
         self.outputs.state() == OwnerState::Active
     }
 
+    /// Returns true if this node has a complete replica, which may be outdated.
+    pub(crate) fn is_whole(&self) -> bool {
+        self.whole
+    }
+
     pub(crate) fn state(&self) -> OwnerState {
         self.outputs.state()
     }

@@ -34,7 +34,8 @@ impl Replica {
         self.store.ranked_heap_bytes() + self.incoming_store().map_or(0, Store::ranked_heap_bytes)
     }
 
-    fn incoming_store(&self) -> Option<&Store> {
+    /// Returns the store that a snapshot is filling, if there is one.
+    pub(crate) fn incoming_store(&self) -> Option<&Store> {
         match &self.role {
             Role::Following(following) => Some(&following.incoming.as_ref()?.store),
             Role::Idle | Role::Leading(_) => None,

@@ -713,7 +713,7 @@ impl Store {
     }
 
     /// Estimates the part of a history's [`Store::heap_bytes`] that no read can increase: the records other than empty
-    /// heads, and what is kept for a merge.
+    /// heads, and the tombstones and the keys of purged deletes that are kept for a merge.
     pub(crate) fn ranked_heap_bytes(&self) -> u64 {
         // The fixed overhead is about that of a record's allocation and indexes, whose actual sizes reads can change.
         let records = self.ledger.record_bytes() - self.ledger.empty_head_bytes();

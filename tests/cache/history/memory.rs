@@ -5,6 +5,8 @@ use muster_router::transport::memory::Fault;
 use super::*;
 
 const LIMIT: u64 = 2 << 20;
+/// The percentage of `max_memory` that a history takes if it has very many empty groups.
+const WITH_EMPTY_GROUPS: u64 = 125;
 
 /// Opens a history on three nodes with these values of `max_memory`.
 async fn open_with(limits: [u64; 3]) -> (Network, [Muster; 3], Vec<History>) {
@@ -43,11 +45,17 @@ async fn retained(history: &History, room: &str, last: u64) -> u64 {
 }
 
 async fn assert_bounded(all: &[History]) {
+    assert_within(all, 100).await;
+}
+
+/// Checks that the nodes soon take at most this many `percent` of their `max_memory`.
+async fn assert_within(all: &[History], percent: u64) {
     let mut slack = all[0].config().max_memory / 8;
     for _ in 0..2 {
         for history in all {
             let bytes = history.stats().memory_bytes;
-            assert!(bytes <= history.config().max_memory + slack, "{bytes} bytes, with a slack of {slack}");
+            let limit = history.config().max_memory * percent / 100;
+            assert!(bytes <= limit + slack, "{bytes} bytes, with a limit of {limit} and a slack of {slack}");
         }
         sleep(2 * SECOND).await;
         slack = 0;
@@ -72,9 +80,12 @@ async fn every_room_keeps_its_newest_messages() {
     let counts = join_all(rooms.iter().map(|room| retained(&all[1], room, 80))).await;
     assert!(counts.iter().all(|count| *count >= 30), "{counts:?}");
 
-    // The survivors must hold half as much again.
+    // The survivors must hold half as much again, which they may for ten minutes.
     network.crash("c");
-    sleep(20 * SECOND).await;
+    sleep(580 * SECOND).await;
+    assert_within(&all[..2], 160).await;
+    assert_eq!(join_all(rooms.iter().map(|room| retained(&all[1], room, 80))).await, counts);
+    sleep(40 * SECOND).await;
     assert_bounded(&all[..2]).await;
     let counts = join_all(rooms.iter().map(|room| retained(&all[1], room, 80))).await;
     assert!(counts.iter().all(|count| *count >= 18), "{counts:?}");
@@ -320,7 +331,8 @@ async fn a_flood_of_new_groups_leaves_other_rooms_their_messages() {
 
 /// A history that is within a hundredth of its first eviction.
 struct Full {
-    _cluster: (Network, [Muster; 3]),
+    network: Network,
+    nodes: [Muster; 3],
     all: Vec<History>,
     chats: Vec<String>,
     /// The number of messages in each chat.
@@ -343,8 +355,7 @@ impl Full {
         let quiet = rooms(1000..1100);
         let subscribe = |room| all[2].subscribe(room, Start::Now).map(Result::unwrap);
         let _subscriptions = join_all(quiet.iter().map(subscribe)).await;
-        let mut full =
-            Self { _cluster: (network, nodes), all, chats: rooms(0..10), count: 0, _subscriptions };
+        let mut full = Self { network, nodes, all, chats: rooms(0..10), count: 0, _subscriptions };
         while full.count < count && !full.has_evicted() {
             publish_to_each(&full.all[0], &full.chats, 4000).await;
             full.count += 1;
@@ -358,8 +369,9 @@ impl Full {
         self.all.iter().any(|history| history.stats().evictions > 0)
     }
 
-    async fn assert_complete(&self, case: &str) {
-        assert_bounded(&self.all).await;
+    /// Checks that all messages are there, and that the nodes take at most this many `percent` of their limit.
+    async fn assert_complete(&self, percent: u64, case: &str) {
+        assert_within(&self.all, percent).await;
         for room in &self.chats {
             assert_eq!(retained(&self.all[2], room, self.count).await, self.count, "{room}, {case}");
         }
@@ -383,7 +395,7 @@ async fn a_flood_of_subscriptions_to_empty_groups_evicts_no_message() {
         for (name_len, concurrency) in [(8, 2000), (500, 20)] {
             let full = Full::open(limits).await;
             subscribe_to_empty_groups(&full.all[1], name_len, concurrency).await;
-            full.assert_complete(&format!("names of {name_len} B, {limits:?}")).await;
+            full.assert_complete(WITH_EMPTY_GROUPS, &format!("names of {name_len} B, {limits:?}")).await;
         }
     }
 }
@@ -396,49 +408,144 @@ async fn concurrent_reads_of_empty_groups_evict_no_message() {
     let read = |number| full.all[1].read(format!("{number:0500}"), Start::Now, 1).map(Result::unwrap);
     join_all((0..5000).map(read)).await;
     sleep(2 * SECOND).await;
-    full.assert_complete("concurrent reads").await;
+    full.assert_complete(WITH_EMPTY_GROUPS, "concurrent reads").await;
 }
 
 // Catches: empty groups that came first, and keep the memory that the messages need later.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_history_holds_as_many_messages_after_a_flood_of_subscriptions() {
-    let mut totals = Vec::new();
+    let mut capacities = Vec::new();
     for is_flooded in [false, true] {
         let (_network, _nodes, all) = open_with([4 * LIMIT; 3]).await;
         if is_flooded {
             subscribe_to_empty_groups(&all[1], 500, 20).await;
         }
         let chats = rooms(0..30);
-        // The most that the history has held. An eviction frees more than the next message needs.
-        let mut most = 0;
-        for last in 1..=110 {
+        // Only the first loss marks the capacity. Later counts depend on when each batch of evictions began.
+        let mut rounds = 0;
+        loop {
             publish_to_each(&all[0], &chats, 4000).await;
             sleep(SECOND).await;
-            if last > 60 {
-                let counts = join_all(chats.iter().map(|room| retained(&all[2], room, last))).await;
-                most = most.max(counts.iter().sum());
+            rounds += 1;
+            let counts = join_all(chats.iter().map(|room| retained(&all[2], room, rounds))).await;
+            if counts.iter().any(|count| *count < rounds) {
+                break;
             }
+            assert!(rounds < 110, "the history must be full by now");
         }
-        assert_bounded(&all).await;
-        totals.push(most);
+        assert_within(&all, if is_flooded { WITH_EMPTY_GROUPS } else { 100 }).await;
+        capacities.push(rounds);
     }
-    assert!(totals[0] < 30 * 110 && totals[1] >= totals[0], "{totals:?}");
+    assert_eq!(capacities[0], capacities[1]);
 }
 
-// Catches: a full history that has no space for the heads of followed groups, or drops them for those of a flood.
+async fn subscribe_to_each(history: &History, rooms: &[String]) -> Vec<HistorySubscription> {
+    join_all(rooms.iter().map(|room| history.subscribe(room, Start::Now).map(Result::unwrap))).await
+}
+
+/// Checks that the first message of every tenth room reaches its subscriber without a reset.
+async fn assert_none_reset(history: &History, rooms: &[String], subscriptions: &mut [HistorySubscription]) {
+    for (room, subscription) in rooms.iter().zip(subscriptions).step_by(10) {
+        history.publish(room, "first").await.unwrap();
+        assert_eq!(next(subscription).await, "first", "{room}");
+    }
+}
+
+// Catches: an empty group that gets another epoch when its head is evicted, which resets its readers.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
-async fn the_subscribers_of_empty_groups_outlast_a_flood_in_a_full_history() {
+async fn the_readers_of_empty_groups_outlast_a_flood_in_a_full_history() {
     let Full { all, .. } = &Full::open([4 * LIMIT; 3]).await;
-    let inboxes = rooms(100..300);
-    let subscribe = |room| all[2].subscribe(room, Start::Now).map(Result::unwrap);
-    let mut subscriptions = join_all(inboxes.iter().map(subscribe)).await;
+    let (inboxes, left) = (rooms(100..300), rooms(300..320));
+    let mut subscriptions = subscribe_to_each(&all[2], &inboxes).await;
+    let positions = Vec::from_iter(subscribe_to_each(&all[2], &left).await.iter().map(|it| it.position()));
+    let held = Vec::from_iter((0..8000).map(|number| format!("{number:01000}")));
+    let mut flood = Vec::new();
+    for batch in held.chunks(200) {
+        flood.extend(subscribe_to_each(&all[1], batch).await);
+    }
+    sleep(70 * SECOND).await;
+    assert_none_reset(&all[0], &inboxes, &mut subscriptions).await;
+    assert_none_reset(&all[0], &held[..200], &mut flood).await;
+    for (room, position) in left.iter().zip(positions) {
+        assert_eq!(all[0].read(room, Start::After(position), 1).await.unwrap().reset, None, "{room}");
+    }
+}
+
+// Catches: a full history that has no space for the heads of followed groups, or drops them for those of a flood. The
+// next primary cannot tell that such a group has stayed empty.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn the_subscribers_of_empty_groups_outlast_a_flood_and_a_crash() {
+    let Full { all, network, .. } = &Full::open([4 * LIMIT; 3]).await;
+    // Three times as many as fit in the reserve.
+    let inboxes = rooms(2000..8000);
+    let mut subscriptions = subscribe_to_each(&all[0], &inboxes).await;
     sleep(60 * SECOND).await;
-    subscribe_to_empty_groups(&all[1], 8, 20).await;
-    for (inbox, subscription) in inboxes.iter().zip(&mut subscriptions) {
-        all[0].publish(inbox, "first").await.unwrap();
-        assert_eq!(next(subscription).await, "first", "{inbox}");
+    subscribe_to_empty_groups(&all[1], 500, 20).await;
+    network.crash("c");
+    sleep(20 * SECOND).await;
+    assert_none_reset(&all[1], &inboxes, &mut subscriptions).await;
+}
+
+// Catches: a group that begins in the same epoch again after its messages and its head were evicted.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_reader_of_an_empty_group_is_told_if_it_has_had_messages_since() {
+    let (_network, _nodes, all) = open_with([LIMIT; 3]).await;
+    let watched = rooms(0..50);
+    let starts = Vec::from_iter(subscribe_to_each(&all[2], &watched).await.iter().map(|it| it.position()));
+    publish_to_each(&all[0], &watched, 200).await;
+    for batch in Vec::from_iter((0..6000).map(|number| format!("{number:0500}"))).chunks(20) {
+        publish_to_each(&all[0], batch, 1).await;
+    }
+    let mut lost = 0;
+    for (room, start) in watched.iter().zip(starts) {
+        let page = all[1].read(room, Start::After(start), 1).await.unwrap();
+        assert!(page.reset.is_some() || page.messages.len() == 1, "{room}");
+        lost += usize::from(page.reset.is_some_and(|reset| reset.cause() == ResetCause::Lost));
+    }
+    assert!(lost > 0, "no head was evicted");
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Outage {
+    Cut,
+    Crash,
+    Shutdown,
+}
+
+// Catches: survivors that evict for the replicas of an absent node; a node that evicts for its old replicas when it
+// returns.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_short_outage_evicts_no_message() {
+    for outage in [Outage::Cut, Outage::Crash, Outage::Shutdown] {
+        let mut full = Full::open([4 * LIMIT; 3]).await;
+        match outage {
+            Outage::Cut => ["a", "b"].into_iter().for_each(|peer| full.network.cut(peer, "c")),
+            Outage::Crash => full.network.crash("c"),
+            Outage::Shutdown => full.nodes[2].shutdown().await,
+        }
+        sleep(60 * SECOND).await;
+        full.all[0].until_ready(WATCHDOG).await.unwrap();
+        assert_within(&full.all[..2], 200).await;
+        // The absent node's replicas fall behind, so it needs a snapshot of each.
+        for room in rooms(2000..2200) {
+            retained(&full.all[0], &room, 0).await;
+        }
+        sleep(60 * SECOND).await;
+        if let Outage::Cut = outage {
+            full.network.heal_all();
+        } else {
+            full.nodes[2] = crate::support::start(&full.network, "c").await;
+            full.all[2] = full.nodes[2].history(full.all[0].config().clone()).await.unwrap();
+        }
+        sleep(60 * SECOND).await;
+        full.assert_complete(100, &format!("{outage:?}")).await;
+        sleep(600 * SECOND).await;
+        full.assert_complete(100, &format!("{outage:?}, later")).await;
     }
 }
 
@@ -451,7 +558,7 @@ async fn a_flood_of_reads_evicts_no_message() {
     for _ in 0..120 {
         join_all(quiet.iter().map(|room| full.all[1].read(room, Start::Now, 1).map(Result::unwrap))).await;
     }
-    full.assert_complete("reads").await;
+    full.assert_complete(100, "reads").await;
 }
 
 // Catches: keys that are evicted, that grow without a limit, or that are refused for good.

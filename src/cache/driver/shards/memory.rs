@@ -3,8 +3,11 @@
 //! A thread that has run a step evicts if it finds the node above its limit, so eviction keeps pace with the writes. A
 //! hand moves over the shards as in CLOCK, one lock at a time.
 //!
-//! A shard's *demand* is the heap memory that it will need once its evictions in progress are complete. Its
-//! *surplus* is the memory that a history takes in addition, mostly for reads, as long as the node has it free.
+//! A shard's *demand* is the heap memory that it will need once its evictions in progress are complete. A history takes
+//! its *surplus* and its empty heads in addition, as long as the node has the memory free.
+//!
+//! A history also has two *allowances* beyond `max_memory`. One raises the limit by the replicas that have just arrived
+//! from other nodes. The other is for empty heads, so that a full history can keep all those with subscribers.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
@@ -20,16 +23,23 @@ use crate::driver::Driver;
 const MAX_PASSES: usize = 64;
 /// The level of a history frees at least `max_memory` divided by this, which spreads the cost of ranking its records.
 const BATCH_DIVISOR: u64 = 64;
+/// The allowance for arrived replicas is `max_memory`, but at most this. The operator of a larger history may have left
+/// no more room beside it.
+const MAX_TRANSFER_ALLOWANCE: u64 = 256 << 20;
+/// The allowance for empty heads is that one divided by this.
+const EMPTY_HEADS_DIVISOR: u64 = 4;
 
-/// A shard's share of the sums in [`Eviction`].
+/// The memory of a shard after its last step, or the sum over all shards.
 #[derive(Debug, Default)]
 pub(super) struct ShardDemand {
-    /// The shard's last [`CacheNode::memory_demand`].
+    /// [`CacheNode::memory_demand`].
     bytes: AtomicU64,
-    /// The shard's last [`CacheNode::memory_surplus`].
-    surplus: AtomicU64,
-    /// The shard's last [`CacheNode::held_replicas`].
+    /// [`CacheNode::held_replicas`].
     replicas: AtomicU64,
+    // The fields of `CacheNode::history_usage`.
+    surplus: AtomicU64,
+    empty_heads: AtomicU64,
+    credit: AtomicU64,
 }
 
 /// The eviction state of a cache on this node.
@@ -38,12 +48,7 @@ pub(super) struct Eviction {
     max_memory: Option<u64>,
     /// The bytes that the partitions need without any record.
     fixed_bytes: u64,
-    /// The sum of the shards' demands, in bytes.
-    demand: AtomicU64,
-    /// The sum of the shards' surpluses, in bytes.
-    surplus: AtomicU64,
-    /// The sum of the shards' held replicas.
-    replicas: AtomicU64,
+    sum: ShardDemand,
     /// The shard to visit next, modulo their number.
     hand: AtomicUsize,
     /// True while a thread evicts.
@@ -71,22 +76,48 @@ impl Eviction {
         if self.max_memory.is_none() {
             return;
         }
-        update_sum(&self.demand, &shard.bytes, node.memory_demand());
-        update_sum(&self.surplus, &shard.surplus, node.memory_surplus());
-        update_sum(&self.replicas, &shard.replicas, node.held_replicas());
+        let usage = node.history_usage();
+        update_sum(&self.sum.bytes, &shard.bytes, node.memory_demand());
+        update_sum(&self.sum.replicas, &shard.replicas, node.held_replicas());
+        update_sum(&self.sum.surplus, &shard.surplus, usage.surplus);
+        update_sum(&self.sum.empty_heads, &shard.empty_heads, usage.empty_heads);
+        update_sum(&self.sum.credit, &shard.credit, usage.credit);
     }
 
-    /// Returns the fraction of the node's demand that exceeds `max_memory`, if any does.
+    fn demand(&self) -> u64 {
+        self.sum.bytes.load(Ordering::Relaxed)
+    }
+
+    fn transfer_allowance(&self) -> u64 {
+        self.max_memory.unwrap_or(0).min(MAX_TRANSFER_ALLOWANCE)
+    }
+
+    /// Returns the limit of the node's demand, in bytes.
+    fn limit(&self) -> Option<u64> {
+        Some(self.max_memory? + self.sum.credit.load(Ordering::Relaxed).min(self.transfer_allowance()))
+    }
+
+    /// Returns the fraction of the node's demand that exceeds the limit, if any does.
     fn excess(&self) -> Option<f64> {
-        let max = self.max_memory?;
-        let demand = self.demand.load(Ordering::Relaxed);
-        if demand > max { Some((demand - max) as f64 / demand as f64) } else { None }
+        let limit = self.limit()?;
+        let demand = self.demand();
+        if demand > limit { Some((demand - limit) as f64 / demand as f64) } else { None }
     }
 
-    /// Returns `true` if there is a surplus, and the node has too little free memory for it.
+    /// Returns `true` if the node has too little free memory for this many more `bytes`.
+    fn lacks_room_for(&self, bytes: u64) -> bool {
+        bytes > 0 && self.limit().is_some_and(|limit| self.demand() + bytes > limit)
+    }
+
+    /// Returns the bytes by which the empty heads exceed their reserves and their allowance.
+    fn empty_head_bytes(&self) -> u64 {
+        let allowance = self.transfer_allowance() / EMPTY_HEADS_DIVISOR;
+        self.sum.empty_heads.load(Ordering::Relaxed).saturating_sub(allowance)
+    }
+
+    /// Returns `true` if the surplus and the empty heads need more than the free memory.
     fn has_excess_surplus(&self) -> bool {
-        let surplus = self.surplus.load(Ordering::Relaxed);
-        surplus > 0 && self.max_memory.is_some_and(|max| self.demand.load(Ordering::Relaxed) + surplus > max)
+        self.lacks_room_for(self.sum.surplus.load(Ordering::Relaxed) + self.empty_head_bytes())
     }
 
     /// Returns the memory beyond the fixed cost.
@@ -98,7 +129,7 @@ impl Eviction {
     /// cost. The rest is for logs, tombstones and replies, so a node whose replicas all keep this much is within its
     /// limit.
     fn protected_bytes(&self) -> u64 {
-        self.variable_bytes() / 8 * 5 / self.replicas.load(Ordering::Relaxed).max(1)
+        self.variable_bytes() / 8 * 5 / self.sum.replicas.load(Ordering::Relaxed).max(1)
     }
 
     /// Evicts until the node is within its limit, or has to wait for other nodes. The caller holds no lock.
@@ -139,7 +170,7 @@ impl Eviction {
                     state.node.survey_logs(&mut histogram, driver.now())
                 });
             }
-            let excess = self.demand.load(Ordering::Relaxed).saturating_sub(max);
+            let excess = self.demand().saturating_sub(self.limit().unwrap_or(max));
             let Some(level) = histogram.level(excess.max(max / BATCH_DIVISOR), floor) else { return };
             let mut has_progressed = false;
             for _ in 0..SHARDS {
@@ -157,11 +188,17 @@ impl Eviction {
         }
     }
 
-    /// Frees the surplus of a history, until the rest fits in the free memory.
+    /// Frees the surplus of a history, and then its empty heads, until the rest fits in the free memory.
     fn free_surplus(&self, driver: &Driver, hosted: &HostedCache, effects: &mut Effects) {
+        for cell in hosted.cells() {
+            if !self.has_excess_surplus() {
+                return;
+            }
+            hosted.step(driver, cell, effects, |state| state.node.free_surplus(driver.now()));
+        }
         self.sweep(hosted, |cell| {
-            let free = |state: &mut ShardState| state.node.free_surplus(driver.now());
-            self.has_excess_surplus().then(|| hosted.step(driver, cell, effects, free))
+            let evict = |state: &mut ShardState| state.node.evict_empty_heads(driver.now());
+            self.lacks_room_for(self.empty_head_bytes()).then(|| hosted.step(driver, cell, effects, evict))
         });
     }
 

@@ -414,7 +414,7 @@ impl Calls {
         let mode = pending.options.write_mode;
         let deadline = pending.options.deadline;
         let started_at = pending.started_at;
-        if let Err(error) = shared.prepare_write(index, &mut op) {
+        if let Err(error) = shared.prepare_write(index, &mut op, now) {
             return self.handle_refusal(id, error, now, shared);
         }
         let begun = shared

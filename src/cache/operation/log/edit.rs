@@ -223,7 +223,7 @@ impl<'a> Planner<'a> {
         let lifetime = retention.max_age.saturating_add(HEAD_TTL);
         self.put(&Slot::Clear(epoch), &lifetime, lifetime);
         // Not in the caller's epoch: a retry can clear both sides of a split, which would then both continue it.
-        let mut head = Head { owns_segment: true, ..self.empty_head() };
+        let mut head = Head { owns_segment: true, ..Head::empty(self.new_epoch(0)) };
         head.edits_mut().clear = Some(epoch);
         let this_clear = Mark { epoch, offset: 0 };
         for mark in old.absorbed().iter().copied().chain(old.extent.ends()).chain([this_clear]) {

@@ -48,8 +48,8 @@ const OLDER: u16 = 1 << 10;
 /// On the wire, this is added to a rank that applies only to bare logs. No record has such a rank, so release 0.1.5
 /// evicts only expired logs for it.
 const BARE_ONLY: u16 = OLDER + OLDER / 2;
-/// On the wire, this rank asks the primary to evict empty heads. Release 0.1.5 evicts expired logs for it, among which
-/// it counts the empty heads that are ten minutes old.
+/// On the wire, this rank asks the primary to evict empty heads. It is just below [`EXPIRED`], so release 0.1.5 selects
+/// no message for it.
 const EMPTY_HEADS: u16 = REFUSE_KEYS - 1;
 /// On the wire, this rank asks the primary to refuse new keys.
 const REFUSE_KEYS: u16 = EXPIRED - 1;

@@ -115,7 +115,7 @@ pub(crate) const BATCH_BYTES: usize = 256 << 10;
 /// How long an append can be repeated safely.
 pub(crate) const WRITER_TTL: Duration = Duration::from_secs(600);
 /// How long a log remembers its end after its last message has expired.
-const HEAD_TTL: Duration = Duration::from_secs(7 * 86_400);
+pub(crate) const HEAD_TTL: Duration = Duration::from_secs(7 * 86_400);
 /// The number of earlier epochs whose heads the first append in an epoch deletes. A takeover takes two or three.
 const SUPERSEDED_EPOCHS: usize = 8;
 
@@ -136,6 +136,9 @@ pub(crate) struct LogCommand {
     /// The epoch in which the primary serves. Its store learns of an epoch only with the first write.
     #[serde(skip)]
     pub(crate) serving: Option<Epoch>,
+    /// The epoch with which the log begins if it has no head.
+    #[serde(skip)]
+    pub(crate) first_epoch: u64,
     /// The number of nodes on the primary's side of any split.
     #[serde(skip)]
     pub(crate) nodes: usize,
@@ -413,7 +416,7 @@ fn put_at(key: &[u8], value: &impl Serialize, deadline: Duration) -> Write {
 }
 
 /// Returns the name of the log, if `key` is that of a head or a prefix of one that includes the name.
-fn log_of_head(key: &[u8]) -> Option<&[u8]> {
+pub(crate) fn log_of_head(key: &[u8]) -> Option<&[u8]> {
     let (is_head, log) = postcard::from_bytes::<(bool, &[u8])>(key).ok()?;
     is_head.then_some(log)
 }
@@ -485,7 +488,16 @@ pub(crate) fn stored_payloads(store: &Store, log: &Bytes) -> Vec<Bytes> {
 
 impl LogCommand {
     pub(crate) fn new(log: Bytes, writer: u64, action: Action) -> Self {
-        Self { log, writer, action, serving: None, nodes: 0, in_minority: None, stands_alone: false }
+        Self {
+            log,
+            writer,
+            action,
+            serving: None,
+            first_epoch: 0,
+            nodes: 0,
+            in_minority: None,
+            stands_alone: false,
+        }
     }
 
     pub(crate) fn is_read(&self) -> bool {
@@ -641,7 +653,7 @@ impl<'a> Planner<'a> {
     }
 
     fn empty_head(&self) -> Head {
-        Head::empty(self.new_epoch(0))
+        Head::empty(self.command.first_epoch)
     }
 
     /// Returns the log's heads. The archive of a single head is not loaded.

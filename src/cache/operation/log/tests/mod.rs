@@ -32,7 +32,13 @@ impl Primary {
     fn plan(&self, action: Action) -> Result<Plan, CacheError> {
         let command = LogCommand::new("g".into(), 7, action);
         let command = LogCommand { serving: Some(self.epoch.clone()), nodes: 1, ..command };
-        command.plan(&self.store, MergeRules::all(), Duration::ZERO)
+        self.with_first_epoch(command).plan(&self.store, MergeRules::all(), Duration::ZERO)
+    }
+
+    /// Gives `command` a first epoch that no earlier command has had.
+    fn with_first_epoch(&self, command: LogCommand) -> LogCommand {
+        let first_epoch = Planner::new(&command, &self.store, MergeRules::all(), Duration::ZERO).new_epoch(0);
+        LogCommand { first_epoch, ..command }
     }
 
     fn plan_append(&self, number: u64) -> Result<Plan, CacheError> {

@@ -56,7 +56,7 @@ impl Side {
             in_minority: self.in_minority.then_some(PartitionId::new(0)),
             ..LogCommand::new("g".into(), writer, action)
         };
-        command.plan(&self.primary.store, self.rules, self.now).unwrap()
+        self.primary.with_first_epoch(command).plan(&self.primary.store, self.rules, self.now).unwrap()
     }
 
     fn run<T: DeserializeOwned>(&mut self, writer: u64, action: Action) -> Option<T> {
