@@ -157,8 +157,8 @@
 //! **Empty groups** also have up to a sixteenth of `max_memory` set aside, and the node's free memory. By default, three
 //! full nodes hold about 500,000 with short names. Beyond that, those in least use are evicted, and a subscription counts
 //! as one use in 30 s. A position in an evicted empty group stays valid until the group's replicas change, for a week at
-//! most, and gives `Lost` afterwards. Rarely, it ends earlier: each group that is evicted with its messages ends the
-//! positions of about one in 65,000 such groups on its node.
+//! most, and gives `Lost` afterwards. Rarely, it ends earlier: when a node evicts a whole group that has had messages,
+//! about one in 65,000 of its evicted empty groups loses its position too.
 //!
 //! **Idempotency keys** are not evicted, and neither is the head of a group that has one. A key takes about 250 bytes,
 //! plus twice its own length and that of the group's name. Once they take three quarters of a full node, the node's

@@ -26,6 +26,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::any_replica::Replica;
+use super::history_usage::HistoryUsage;
 use super::shared::Shared;
 use super::tagged::Message;
 use super::transfer_credit::TransferCredit;
@@ -128,27 +129,6 @@ impl Requested {
 
     fn has_ended(&self, removals: u64, now: Duration) -> bool {
         self.is_served(removals) || self.until <= now
-    }
-}
-
-/// The bytes that a history reports beside its demand, for one replica or for a shard.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct HistoryUsage {
-    /// The heap bytes beyond the reserve that pressure would free without an eviction.
-    pub(crate) surplus: u64,
-    /// The bytes by which the empty heads exceed their reserve, once their eviction in progress is complete.
-    pub(crate) empty_heads: u64,
-    /// The bytes of the replicas that have just arrived.
-    pub(crate) credit: u64,
-}
-
-impl HistoryUsage {
-    /// Updates this sum for a `part` of it that changes to `new`.
-    fn replace_part(&mut self, part: &mut Self, new: Self) {
-        self.surplus = self.surplus - part.surplus + new.surplus;
-        self.empty_heads = self.empty_heads - part.empty_heads + new.empty_heads;
-        self.credit = self.credit - part.credit + new.credit;
-        *part = new;
     }
 }
 
@@ -307,22 +287,14 @@ impl Memory {
         {
             let order = Order::of(&shared.settings.config);
             let census_bytes = account.census.as_deref().map_or(0, Census::heap_bytes);
-            let ranked = replica.ranked_heap_bytes();
-            let excess = empty_heads::excess_bytes(store, order);
-            let empty_heads =
-                excess.saturating_sub(account.heads_requested.map_or(0, |request| request.bytes));
-            // Under pressure, the surplus has been freed, or will be once it is replicated.
-            let surplus = if under_pressure {
-                0
-            } else {
-                replica.heap_bytes().saturating_sub(ranked + order.reserve() + excess)
-            };
             account.credit.update(replica, now);
             self.credit_end = earliest(self.credit_end, account.credit.poll_timeout());
-            let usage = HistoryUsage { surplus, empty_heads, credit: account.credit.bytes() };
+            let leaving_heads = account.heads_requested.map_or(0, |request| request.bytes);
+            let usage =
+                HistoryUsage::of(replica, order, account.credit.bytes(), leaving_heads, under_pressure);
             self.usage.replace_part(&mut account.usage, usage);
             // The reserve counts without a replica too, so that taking one over needs no memory beyond its credit.
-            ranked.saturating_sub(leaving) + order.reserve() + census_bytes
+            replica.ranked_heap_bytes().saturating_sub(leaving) + order.reserve() + census_bytes
         } else {
             if under_pressure && !store.retention().has_skipped_deletes() {
                 leaving += store.tombstone_heap_bytes();

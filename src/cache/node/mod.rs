@@ -94,6 +94,7 @@ mod effect;
 mod expiry;
 mod first_epochs;
 mod foundings;
+mod history_usage;
 mod loads;
 mod membership;
 mod memory;
@@ -125,7 +126,6 @@ mod waivers;
 pub(crate) use effect::{CacheEffect, Shard};
 pub use effect::{PartitionStatus, Readiness};
 pub(crate) use loads::LOAD_LEASE;
-pub(crate) use memory::HistoryUsage;
 pub(crate) use message::CacheMessage;
 #[cfg(test)]
 pub(crate) use message::ForwardOptions;

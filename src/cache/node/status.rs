@@ -11,7 +11,8 @@ use crate::types::{Peer, VecSet};
 
 use super::any_replica::Replica;
 use super::effect::{PartitionStatus, Readiness};
-use super::{CacheNode, HistoryUsage, memory};
+use super::history_usage::HistoryUsage;
+use super::{CacheNode, memory};
 
 /// The time allowed for creating a partition or replacing its lost owners. The slowest case is a `Strong` cache, which
 /// waits about 2 s for leases and an election.

@@ -516,8 +516,7 @@ enum Outage {
     Shutdown,
 }
 
-// Catches: survivors that evict for the replicas of an absent node; a node that evicts for its old replicas when it
-// returns.
+// Catches: survivors that evict for the replicas of an absent node, or stay beyond their limit once it is back.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_short_outage_evicts_no_message() {
@@ -531,11 +530,6 @@ async fn a_short_outage_evicts_no_message() {
         sleep(60 * SECOND).await;
         full.all[0].until_ready(WATCHDOG).await.unwrap();
         assert_within(&full.all[..2], 200).await;
-        // The absent node's replicas fall behind, so it needs a snapshot of each.
-        for room in rooms(2000..2200) {
-            retained(&full.all[0], &room, 0).await;
-        }
-        sleep(60 * SECOND).await;
         if let Outage::Cut = outage {
             full.network.heal_all();
         } else {
@@ -546,6 +540,30 @@ async fn a_short_outage_evicts_no_message() {
         full.assert_complete(100, &format!("{outage:?}")).await;
         sleep(600 * SECOND).await;
         full.assert_complete(100, &format!("{outage:?}, later")).await;
+    }
+}
+
+// Catches: a returning node that evicts because it holds its outdated replicas beside their snapshots.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_node_that_catches_up_evicts_no_message() {
+    let (network, _nodes, all) = open_limited(HistoryConfig::new("h").max_messages(19), [8 * LIMIT; 3]).await;
+    let chats = rooms(0..10);
+    let publish = async |rounds: u64| {
+        for _ in 0..rounds {
+            publish_to_each(&all[0], &chats, 80_000).await;
+            sleep(SECOND).await;
+        }
+    };
+    publish(19).await;
+    network.cut("a", "c");
+    network.cut("b", "c");
+    sleep(20 * SECOND).await;
+    publish(81).await;
+    network.heal_all();
+    sleep(60 * SECOND).await;
+    for room in &chats {
+        assert_eq!(retained(&all[2], room, 100).await, 19, "{room}");
     }
 }
 
