@@ -18,8 +18,10 @@ use crate::types::Group;
 const SMALL_GROUP_BYTES: u64 = 32 << 10;
 /// The part of a payload that counts. Eviction takes large single messages first, and limits their share by itself.
 const SMALL_PAYLOAD_BYTES: usize = 4 << 10;
-/// The memory of a message or of a group's head, apart from the payload and the group's name.
+/// The memory of a record, apart from its payload and the group's name.
 const RECORD_BYTES: usize = 256;
+/// The records that a node's first message adds to a group: the head, the writer's record and its pinned copy.
+const FIRST_RECORDS: usize = 3;
 /// A sender always gets this much, so that a node with very many ordinary users evicts and does not refuse them.
 const MIN_SHARE_BYTES: u64 = 1 << 20;
 /// The counts start again at this many groups and senders, which take up to 22 MiB.
@@ -63,8 +65,8 @@ impl GroupQuota {
         let record_len = RECORD_BYTES + group.as_bytes().len();
         let group = xxh3_64_with_seed(group.as_bytes(), self.seed);
         let group_bytes = self.groups.get(&group).copied().unwrap_or(0);
-        let head_len = if group_bytes == 0 { record_len } else { 0 };
-        let bytes = (head_len + record_len + payload_len.min(SMALL_PAYLOAD_BYTES)) as u64;
+        let first_len = if group_bytes == 0 { FIRST_RECORDS * record_len } else { 0 };
+        let bytes = (first_len + record_len + payload_len.min(SMALL_PAYLOAD_BYTES)) as u64;
         let bytes = bytes.min(SMALL_GROUP_BYTES - group_bytes);
         if bytes == 0 {
             return true;

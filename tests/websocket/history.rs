@@ -318,3 +318,35 @@ async fn a_stalled_client_that_resumes_in_many_rooms_queues_little() {
     assert!(queued < 400 << 10, "{queued}");
     assert_eq!(peer.events().await.len(), 2 * rooms.len());
 }
+
+// Catches: a share that counts only some of the records of a new group, so that one user can take half of the memory.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn one_user_on_all_nodes_cannot_empty_the_groups_of_others() {
+    let (_network, nodes) = three_nodes(1).await;
+    let mut histories = Vec::new();
+    for node in &nodes {
+        histories.push(node.history(HistoryConfig::new("rooms").max_memory(32 << 20)).await.unwrap());
+    }
+    let inboxes = Vec::from_iter((0..40).map(|number| format!("inbox:{number}")));
+    for inbox in &inboxes {
+        histories[0].publish(inbox, "only").await.unwrap();
+    }
+    for number in 0..3000 {
+        histories[0].publish(format!("chat:{}", number % 100), vec![b'x'; 16_000]).await.unwrap();
+    }
+    for (node, history) in nodes.iter().zip(&histories) {
+        let sockets = Sockets::new(node, SocketOptions::default()).unwrap();
+        let (_peer, client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+        for number in 0.. {
+            let group = format!("{}{number:0800}", node.node());
+            if let Err(error) = client.publish_once(history, group, "eve", "key", "x").await {
+                assert!(matches!(error, ClientError::History(HistoryError::TooManyGroups)), "{error}");
+                break;
+            }
+        }
+    }
+    for inbox in &inboxes {
+        assert_eq!(histories[1].read(inbox, Start::Last(1), 1).await.unwrap().messages.len(), 1, "{inbox}");
+    }
+}
