@@ -150,15 +150,16 @@
 //! | the replicas that the node has received in the last ten minutes | `max_memory`, up to 256 MiB | 256 MiB |
 //! | empty groups, which a read or a subscription creates | a quarter of that | 64 MiB |
 //!
-//! **Received replicas.** When a node crashes, is cut off or shuts down, the others take over its replicas at once. They
-//! evict for those only if it has not returned or been replaced within ten minutes. A replica counts with its size on
-//! arrival, so a busy history can also use this memory for newer messages after a rollout.
+//! **Received replicas.** When a node crashes, is cut off or shuts down, the others take over its replicas at once. If
+//! those fit in this memory, they cause evictions only if the node has not returned or been replaced in ten minutes.
+//! A replica counts with its size on arrival, so a busy history can also fill this memory with new messages after a
+//! rollout.
 //!
-//! **Empty groups** also have up to a sixteenth of `max_memory` set aside, and the node's free memory. By default, three
-//! full nodes hold about 500,000 with short names. Beyond that, those in least use are evicted, and a subscription counts
-//! as one use in 30 s. A position in an evicted empty group stays valid until the group's replicas change, for a week at
-//! most, and gives `Lost` afterwards. Rarely, it ends earlier: when a node evicts a whole group that has had messages,
-//! about one in 65,000 of its evicted empty groups loses its position too.
+//! **Empty groups** also have up to a sixteenth of `max_memory` set aside, and the node's free memory. By default,
+//! three full nodes hold about 500,000 with short names. Beyond that, those in least use are evicted, and a
+//! subscription counts as one use in 30 s. A position in an evicted empty group stays valid until the group's replicas
+//! change, for a week at most, and gives `Lost` afterwards. Rarely, it ends earlier: when a node evicts a whole group
+//! that has had messages, about one in 65,000 of its evicted empty groups loses its position too.
 //!
 //! **Idempotency keys** are not evicted, and neither is the head of a group that has one. A key takes about 250 bytes,
 //! plus twice its own length and that of the group's name. Once they take three quarters of a full node, the node's

@@ -16,8 +16,8 @@
 //!   been requested. Otherwise the shard would keep evicting while it waits for other nodes.
 //! * **No read evicts the messages of a history.** The demand of its replica is therefore only the records that have a
 //!   rank, plus a fixed reserve. The reserve is for all that reads can increase: [empty heads](empty_heads), and the
-//!   *surplus* of tombstones, unused slots, the journal and the log. The driver adds up separately what those take beyond
-//!   it. If that is too much, it is freed without evicting any other record.
+//!   *surplus* of tombstones, unused slots, the journal and the log. The driver adds up separately what those take
+//!   beyond it. If that is too much, it is freed without evicting any other record.
 //! * **No short outage evicts them either.** A replica that has just arrived raises the limit by its
 //!   [credit](super::transfer_credit).
 

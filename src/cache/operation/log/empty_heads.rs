@@ -1,9 +1,9 @@
 //! The memory of the *empty heads*, which reads write for logs that have no head.
 //!
 //! Anyone who may read can create them, so they never take memory from the other records. Each replica sets a reserve
-//! aside for them, which the other records cannot use. They may exceed it by the node's free memory, and by an allowance
-//! beyond `max_memory`. After that, those that are least in use are evicted. That alone resets no reader, because the
-//! primary derives the same epoch for the next head; see `node::first_epochs`.
+//! aside for them, which the other records cannot use. They may exceed it by the node's free memory, and by an
+//! allowance beyond `max_memory`. After that, those that are least in use are evicted. That alone resets no reader,
+//! because the primary derives the same epoch for the next head; see `node::first_epochs`.
 
 use super::eviction::{Order, plan_among};
 use crate::cache::kind::is_empty_head;
