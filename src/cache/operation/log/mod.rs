@@ -1,7 +1,7 @@
 //! The commands that keep bounded, append-only logs in a cache. Message history is built on them.
 //!
 //! # Terms
-//! * An *epoch* of a log is a random ID for the messages that one primary appends in succession, its *segment*. It
+//! * An *epoch* of a log is a unique ID for the messages that one primary appends in succession, its *segment*. It
 //!   differs from the *partition's epoch*, which is a primary's term of office.
 //! * A *mark* is the position of a message: its epoch and its offset.
 //! * The *head* is the record that lists a log's segments and retained offsets, its *extent*. The *archive* holds the
