@@ -75,3 +75,15 @@ pub(super) async fn count_presence(presence: Presence) -> Result<PresenceStatsRe
         [count.entries, count.keys].map(|count| count.try_into().unwrap_or(u32::MAX));
     Ok(PresenceStatsResult { num_clients, num_users })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// SDKs keep this text, and resume with it after an upgrade.
+    #[test]
+    fn golden_text_of_an_epoch() {
+        assert_eq!(epoch_text(0x0102_0304_0506_07ab), "01020304050607ab");
+        assert_eq!(parse_epoch("01020304050607ab"), Some(0x0102_0304_0506_07ab));
+    }
+}

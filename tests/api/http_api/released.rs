@@ -1,4 +1,4 @@
-//! What the callers of release 0.1.4 rely on. **A later release must pass these tests unchanged.** It may add routes,
+//! What the callers of release 0.2.0 rely on. **A later release must pass these tests unchanged.** It may add routes,
 //! methods, parameters, headers and fields, and reword a `cause`.
 //!
 //! The parent module covers the forms of a token, arbitrary bytes, the order of a batch, and `skipped`.
@@ -6,11 +6,15 @@
 use super::*;
 
 /// A valid request of each route. All of them accept the body `[]`.
-const REQUESTS: [&str; 7] = [
+const REQUESTS: [&str; 11] = [
     "POST /broadcast?group=g",
     "POST /batch?",
     "POST /history?name=x&group=g",
+    "POST /history/batch?name=x",
+    "GET /history?name=x&group=g",
     "GET /count?group=g",
+    "GET /groups?",
+    "GET /presence/count?group=g",
     "GET /presence?group=g",
     "POST /remove?members_of=u&from=g",
     "POST /close?members_of=u",
@@ -185,6 +189,54 @@ async fn history_answers_with_the_position_of_the_first_message_under_a_key() {
     for (answer, index) in answers.iter().zip([0, 0, 1, 2, 3]) {
         answer.assert(200, json!({ "position": positions[index] }));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stored_batch_is_read_in_pages_with_its_headers() {
+    let (_network, _nodes, clients) = three_nodes().await;
+    let batch = json!([
+        { "group": "g", "json": { "n": 1 }, "key": "k" },
+        { "group": "g", "payload": "dropped", "key": "k" },
+        { "group": "g", "payload": { "base64": "/w==" }, "headers": { "a": "1" } },
+    ]);
+    let stored = clients[0].ask("POST /history/batch?name=x", &batch.to_string()).await;
+    stored.assert(200, json!({ "results": [{ "repeat": false }, { "repeat": true }, { "repeat": false }] }));
+    clients[0]
+        .ask("POST /history?name=x&group=g&header=a:2", "last")
+        .await
+        .assert(200, json!({ "repeat": false }));
+    let [first, second] = [0, 2].map(|index| stored.body["results"][index]["position"].as_str().unwrap());
+
+    let read =
+        async |query: String| clients[1].ask(&format!("GET /history?name=x&group=g&{query}"), "").await;
+    let messages = json!([{ "position": second, "payload": { "base64": "/w==" }, "headers": { "a": "1" } }]);
+    let page = json!({ "messages": messages, "next": second, "has_more": true });
+    read(format!("after={first}&limit=1")).await.assert(200, page);
+    let messages = json!([{ "position": first, "payload": r#"{"n":1}"# }]);
+    read(format!("before={second}")).await.assert(200, json!({ "messages": messages, "has_more": false }));
+    let messages = json!([{ "payload": "last", "headers": { "a": "2" } }]);
+    read("limit=1".into()).await.assert(200, json!({ "messages": messages, "has_more": false }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn groups_and_their_users_are_listed_and_counted() {
+    let (_network, [_a, b, _c], clients) = three_nodes().await;
+    let client = &clients[0];
+    let mut inbox = inbox_in(&b, &["g1", "g2", "other"]).await;
+    let _online = [b.track("g1", "ada", "").await.unwrap(), b.track("g1", "ada", "").await.unwrap()];
+    let first = json!({ "groups": ["g1"], "next": "g1", "missing": [] });
+    client.ask("GET /groups?prefix=g&limit=1", "").await.assert(200, first);
+    client.ask("GET /groups?prefix=g&after=g1", "").await.assert(200, json!({ "groups": ["g2"] }));
+    let count = json!({ "entries": 2, "keys": 1, "missing": [] });
+    client.ask("GET /presence/count?group=g1", "").await.assert(200, count);
+
+    let members = json!([{ "group": "g1", "count": 1, "missing": [] }]);
+    client.ask("POST /broadcast?group=g1&members=true", "1").await.assert(200, json!({ "members": members }));
+    client
+        .ask("POST /batch", r#"[{"groups":["g1","g2"],"json":2}]"#)
+        .await
+        .assert(200, json!({ "count": 1 }));
+    assert_eq!(unread(&mut inbox), [json!(["1", null, null]), json!(["2", null, null])]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -371,7 +423,10 @@ fn the_openapi_file_keeps_its_names() {
         "paths": {
             "/broadcast": { "post": { "operationId": "broadcast" } },
             "/batch": { "post": { "operationId": "batch" } },
-            "/history": { "post": { "operationId": "publish" } },
+            "/history": { "get": { "operationId": "readHistory" }, "post": { "operationId": "publish" } },
+            "/history/batch": { "post": { "operationId": "publishBatch" } },
+            "/groups": { "get": { "operationId": "groups" } },
+            "/presence/count": { "get": { "operationId": "countPresence" } },
             "/count": { "get": { "operationId": "count" } },
             "/presence": { "get": { "operationId": "presence" } },
             "/remove": { "post": { "operationId": "remove" } },
@@ -381,6 +436,8 @@ fn the_openapi_file_keeps_its_names() {
             "schemas": {
                 "Data": {}, "Nodes": {}, "Message": {}, "Receipt": {}, "BatchReceipt": {}, "Published": {},
                 "Count": {}, "Entry": {}, "Presence": {}, "Removal": {}, "Error": {},
+                "HistoryMessage": {}, "Members": {}, "PublishedBatch": {}, "StoredMessage": {}, "HistoryPage": {},
+                "GroupPage": {}, "PresenceCount": {},
             },
         },
     });

@@ -1,8 +1,9 @@
-//! What the clients and operators of release 0.1.4 rely on. **A later release must pass these tests unchanged.** It may
+//! What the clients and operators of release 0.2.0 rely on. **A later release must pass these tests unchanged.** It may
 //! add variables, routes, events, fields, pings, and a code to a close frame that had none.
 //!
 //! The parent module covers `SEEDS`, `ADVERTISE`, `SECRET_FILE`, `ADMIN` and its route, `HTTP=:PORT`, Ctrl-C, and the
-//! end of `SEND_TIMEOUT_SECS`. `.ci/soak examples` runs these tests on the released build, `--features tcp`.
+//! end of `SEND_TIMEOUT_SECS`. Its modules `history` and `exposure` cover `/history`, tokens and `base64`.
+//! `.ci/soak examples` runs these tests on the released build, `--features tcp`.
 
 use serde_json::json;
 use tungstenite::client::IntoClientRequest;
