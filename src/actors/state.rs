@@ -5,8 +5,6 @@
 //! ```text
 //!   MessagePack | term | 0xc1
 //! ```
-//!
-//! Release 0.1.5 reads the first part, and ignores the rest.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

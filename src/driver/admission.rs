@@ -188,7 +188,7 @@ pub(super) fn serve(driver: &Driver, session: &Session, request: &[u8]) -> Bytes
 }
 
 fn introduction(driver: &Driver, to: &Peer) -> Bytes {
-    let left_out = Some(driver.gaps.left_out(driver, to));
+    let left_out = driver.gaps.left_out(driver, to);
     Introduction { capabilities: Capabilities::current(), zone: driver.zone.clone(), left_out }.encode()
 }
 

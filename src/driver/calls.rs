@@ -109,7 +109,7 @@ impl Calls {
     ) -> Answer {
         let (waiter, answer) = oneshot::channel();
         let begun = self.with(|table| {
-            if service.is_request() {
+            if service == Service::TimedRequests {
                 Ok(table.begin_unlimited(to, waiter, idle_timeout, driver.now()))
             } else {
                 table.begin(to, waiter, idle_timeout, driver.now())
@@ -206,9 +206,7 @@ fn call_refused(stats: &Stats, error: SendError) -> CallError {
 /// order. Other messages get their lane by size.
 fn call_frame(message: &CallMessage, body: Bytes) -> Option<Frame> {
     let lane = match message {
-        CallMessage::Request { service, .. } if Service::of(*service).is_some_and(Service::is_request) => {
-            Lane::Bulk
-        }
+        CallMessage::Request { service, .. } if *service == Service::TimedRequests as u8 => Lane::Bulk,
         _ => calls::lane_for(body.len()),
     };
     wire::encode_call(message).map(|head| Frame::new(lane, head, body))

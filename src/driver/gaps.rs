@@ -125,7 +125,7 @@ impl GapTracker {
 
     /// Handles a new peer's account of its removals. If the members may have missed one, tells the extensions and then
     /// the members.
-    pub(super) fn handle_left_out(&self, driver: &Driver, peer: &Peer, left_out: Option<LeftOut>) {
+    pub(super) fn handle_left_out(&self, driver: &Driver, peer: &Peer, left_out: LeftOut) {
         // No join completes before that.
         if !driver.node.with_published(|published| published.settled) {
             return;

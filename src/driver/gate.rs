@@ -1,11 +1,11 @@
 //! Keeps a new session from the rest of the driver until the peer has told its capabilities. Sans-IO.
 //!
-//! All releases make the same link handshake, so only that answer shows whether a peer is older than 0.1.5. Such an
+//! All releases make the same link handshake, so only that answer shows whether a peer is older than 0.2.0. Such an
 //! *outdated* peer is never admitted, so it enters no view, vote or cache. The layers above see every other link come
 //! up one round trip late, and never meet a peer whose capabilities are unknown.
 //!
 //! ```text
-//!   peer_up ──▶ asked ── answers with all capabilities of 0.1.5 ──▶ admitted ── a further frame ──▶ (no entry)
+//!   peer_up ──▶ asked ── answers with all capabilities of 0.2.0 ──▶ admitted ── a further frame ──▶ (no entry)
 //!                 └───── lacks one, or does not know the request ──▶ refused
 //! ```
 //!
@@ -131,13 +131,12 @@ impl Gate {
             return Step::Stop;
         };
         match call_in(frame) {
-            Some(CallMessage::Answer { call: CALL }) => {
-                let introduction = Introduction::decode(&frame.body);
-                if introduction.capabilities.is_supported() {
-                    return Step::Admit(introduction, std::mem::take(backlog));
+            Some(CallMessage::Answer { call: CALL }) => match Introduction::decode(&frame.body) {
+                Some(introduction) if introduction.capabilities.is_supported() => {
+                    Step::Admit(introduction, std::mem::take(backlog))
                 }
-                Step::Refuse
-            }
+                Some(_) | None => Step::Refuse,
+            },
             Some(CallMessage::Declined { call: CALL, why: Declined::Unknown }) => Step::Refuse,
             Some(CallMessage::Request { call, service }) if service == Service::Capabilities as u8 => {
                 // The session serves the request again, which compares the size limits and makes up for an answer that

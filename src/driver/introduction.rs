@@ -4,8 +4,7 @@
 //! | capabilities: 8 bytes | zone: postcard string | left out: postcard `LeftOut` | ignored |
 //! ```
 //!
-//! An empty zone means none. Release 0.1.5 omits such a zone, sends nothing after the zone, and ignores what
-//! follows it.
+//! An empty zone means none.
 
 use bytes::Bytes;
 
@@ -18,27 +17,19 @@ use crate::wire::capabilities::Capabilities;
 pub(crate) struct Introduction {
     pub(crate) capabilities: Capabilities,
     pub(crate) zone: Option<Zone>,
-    pub(crate) left_out: Option<LeftOut>,
+    pub(crate) left_out: LeftOut,
 }
 
 impl Introduction {
     pub(crate) fn encode(&self) -> Bytes {
-        let mut bytes = self.capabilities.encode().to_vec();
-        if self.zone.is_some() || self.left_out.is_some() {
-            let label = self.zone.as_ref().map_or("", Zone::as_str);
-            bytes.extend(postcard::to_stdvec(label).unwrap_or_default());
-        }
-        if let Some(left_out) = &self.left_out {
-            bytes.extend(postcard::to_stdvec(left_out).unwrap_or_default());
-        }
-        bytes.into()
+        let label = self.zone.as_ref().map_or("", Zone::as_str);
+        let bytes = self.capabilities.encode().to_vec();
+        postcard::to_extend(&(label, self.left_out), bytes).unwrap_or_default().into()
     }
 
-    /// Reads an answer. An invalid zone counts as none.
-    pub(crate) fn decode(bytes: &[u8]) -> Self {
-        let rest = bytes.get(size_of::<u64>()..).unwrap_or_default();
-        let (label, rest) = postcard::take_from_bytes(rest).unwrap_or(("", &[]));
-        let left_out = postcard::from_bytes(rest).ok();
-        Self { capabilities: Capabilities::decode(bytes), zone: Zone::new(label).ok(), left_out }
+    /// Reads an answer, unless it is incomplete, as those of outdated peers are. An invalid zone counts as none.
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (label, left_out): (&str, _) = postcard::from_bytes(bytes.get(size_of::<u64>()..)?).ok()?;
+        Some(Self { capabilities: Capabilities::decode(bytes), zone: Zone::new(label).ok(), left_out })
     }
 }

@@ -1,4 +1,4 @@
-//! Remembers the peers that are older than 0.1.5, and decides whether this node may serve without them. Sans-IO.
+//! Remembers the peers that are older than 0.2.0, and decides whether this node may serve without them. Sans-IO.
 //!
 //! A node that is started into an older cluster has none of its data. It is *shut out*, because it would otherwise
 //! serve as an empty cluster. An old node that is started into a running cluster must not stop that cluster, so a node

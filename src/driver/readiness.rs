@@ -196,7 +196,7 @@ pub enum Reason {
 
 fn describe_outdated(peers: &[Peer]) -> String {
     let (noun, verb) = if peers.len() == 1 { ("node", "is") } else { ("nodes", "are") };
-    format!("{noun} {} {verb} older than 0.1.5; upgrade the cluster to 0.1.5 first", names(peers))
+    format!("{noun} {} {verb} older than 0.2.0; upgrade the cluster to 0.2.0 first", names(peers))
 }
 
 fn names<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {
@@ -348,7 +348,7 @@ impl ReadinessGate {
         std::mem::replace(&mut self.state.lock().is_asking, is_asking) != is_asking
     }
 
-    /// Records a peer that is older than 0.1.5. Returns `true` if it is new.
+    /// Records a peer that is older than 0.2.0. Returns `true` if it is new.
     pub(super) fn handle_outdated(&self, peer: &Peer) -> bool {
         self.update(|state| state.outdated.insert(peer))
     }
@@ -367,7 +367,7 @@ impl ReadinessGate {
         result
     }
 
-    /// Returns the refused peers that are older than 0.1.5.
+    /// Returns the refused peers that are older than 0.2.0.
     pub(crate) fn outdated(&self) -> Vec<Peer> {
         self.state.lock().outdated.peers()
     }

@@ -285,15 +285,6 @@ impl Sessions {
         sessions.iter().map(|session| (session.peer.node.clone(), session.capabilities())).collect()
     }
 
-    /// Returns the connected peers whose release stores no headers in a history, sorted.
-    #[cfg(feature = "history")]
-    pub(crate) fn without_history_headers(&self) -> Vec<NodeId> {
-        let old = self.current.iter().filter(|session| !session.capabilities().has_history_headers());
-        let mut nodes: Vec<NodeId> = old.map(|session| session.peer.node.clone()).collect();
-        nodes.sort_unstable();
-        nodes
-    }
-
     /// Starts a session with its tasks, and ends an earlier one with the same peer.
     pub(super) fn open(&self, driver: &Arc<Driver>, peer: &Peer, introduction: Introduction) -> Arc<Session> {
         let session = Arc::new(Session::new(peer.clone(), introduction));

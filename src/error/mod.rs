@@ -238,7 +238,7 @@ pub enum BroadcastError {
     },
     /// This node has been started into a cluster whose release is [too old](crate::guide::upgrade#older-clusters).
     #[error(
-        "nothing was sent: it needs release 0.1.5 or later on {}",
+        "nothing was sent: it needs release 0.2.0 or later on {}",
         nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
     )]
     Unsupported {

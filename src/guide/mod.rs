@@ -495,9 +495,6 @@ pub mod troubleshooting {
 }
 
 pub mod upgrade {
-    //! [read-lease]: crate::guide::timeouts#the-read-lease
-    //! [split]: crate::guide::failures#the-network-splits
-    //!
     #![doc = include_str!("upgrade.md")]
 }
 

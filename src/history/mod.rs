@@ -115,15 +115,6 @@
 //! If only the link between two nodes is down, calls on either of them fail for the groups that the other one serves,
 //! and their subscribers of those groups catch up when it returns.
 //!
-//! # Headers in an upgrade
-//!
-//! A publish with [headers](NewMessage) fails while a node of release 0.1.5 is in the cluster, with an error that names
-//! those nodes. That includes a binary payload, whose marker is a header.
-//!
-//! A 0.1.5 node that joins later, as in a rollback, reads every payload correctly and keeps the stored headers. But it
-//! does not show them: while it is a group's primary, reads on all nodes return that group's messages without headers.
-//! A message loses them for good only if that node merges it after a [network split](#network-splits).
-//!
 //! # Limits
 //!
 //! Beside the retention limits of [`HistoryConfig`], a node queues up to 64 MiB of publishes, and further calls wait up
@@ -380,8 +371,6 @@ impl History {
     /// # Errors
     /// * [`HistoryError::Name`], [`HistoryError::PayloadTooLarge`] or [`HistoryError::HeadersTooLarge`] if an argument
     ///   is invalid.
-    /// * [`HistoryError::Cache`] with [`CacheError::NeedsUpgrade`] if the message has headers, and a node of the cluster
-    ///   still runs 0.1.5.
     /// * [`HistoryError::Cache`] if the group is unavailable for [`HistoryConfig::timeout`] or the scope
     ///   stops. [`HistoryError::applied`] says whether the message may have been appended.
     /// * [`HistoryError::Superseded`] if another process has taken over this node's name.

@@ -29,7 +29,7 @@ pub(super) struct Batch {
     pub(super) previous: Mark,
     pub(super) epoch: u64,
     pub(super) payloads: Vec<Bytes>,
-    /// Absent if no message has any. Release 0.1.5 ignores these bytes.
+    /// Absent if no message has any.
     pub(super) headers: Trailer<HeaderTable>,
 }
 

@@ -153,12 +153,6 @@ impl Appender {
                 let error = if is_superseded { HistoryError::Superseded } else { NOT_STARTED.into() };
                 call.finish(Err(error));
             }
-            if calls.iter().any(|call| !call.headers.is_empty()) {
-                let old_nodes = shared.driver.sessions.without_history_headers();
-                if !old_nodes.is_empty() {
-                    refuse_headers(&mut calls, &LogCommand::needs_upgrade(old_nodes));
-                }
-            }
             if !calls.is_empty() {
                 let command = self.command(&calls);
                 return Some(Commit { calls, command, deadline: now + shared.config.timeout });
@@ -202,23 +196,10 @@ impl Appender {
 
     /// Runs an append with retries, and answers its calls. `first` is the result of an attempt already made. Returns
     /// the notice if there is no capacity to broadcast it.
-    async fn complete(&self, commit: Commit, mut first: Option<LogResult<Appended>>) -> Option<Bytes> {
-        let Commit { mut calls, mut command, deadline } = commit;
-        loop {
-            let has_headers = command.has_headers();
-            match self.shared.complete(&self.group, command, deadline, first.take()).await {
-                // An old node has become the primary since the append began. No attempt has taken effect.
-                Err(error @ CacheError::NeedsUpgrade { .. }) if has_headers => {
-                    refuse_headers(&mut calls, &error)
-                }
-                result => return self.finish(calls, result),
-            }
-            if calls.is_empty() {
-                self.report_progress();
-                return None;
-            }
-            command = self.command(&calls);
-        }
+    async fn complete(&self, commit: Commit, first: Option<LogResult<Appended>>) -> Option<Bytes> {
+        let Commit { calls, command, deadline } = commit;
+        let result = self.shared.complete(&self.group, command, deadline, first).await;
+        self.finish(calls, result)
     }
 
     /// Broadcasts the notice of an append and answers its calls. Returns the notice if there is no capacity for it.
@@ -261,13 +242,6 @@ impl Drop for Appender {
             let calls = self.shared.queues.lock().abandon(&self.group);
             drop(calls);
         }
-    }
-}
-
-/// Fails the calls that have headers with `error`.
-fn refuse_headers(calls: &mut Vec<Call>, error: &CacheError) {
-    for call in calls.extract_if(.., |call| !call.headers.is_empty()) {
-        call.finish(Err(error.clone().into()));
     }
 }
 

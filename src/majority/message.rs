@@ -12,19 +12,11 @@ use crate::types::{NodeId, Peer, VecSet};
 /// One node's knowledge of former members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Departures {
-    /// Sent empty, and never read: the [`Ballot`] has the voters. Release 0.1.5 may put their names here.
+    /// Sent empty, and never read: the [`Ballot`] has the voters. The field stays because 0.2.0 decodes it.
     pub(crate) stable: Vec<NodeId>,
     pub(crate) absent: Vec<Peer>,
     pub(crate) ended: Vec<Peer>,
     pub(crate) given_up: Vec<Peer>,
-}
-
-impl Departures {
-    /// Leaves the *nominated* peers listed only as absent. While it votes for a drop, release 0.1.5 lists the absent
-    /// voters as given up too, although it still awaits them.
-    pub(super) fn strip_nominations(&mut self) {
-        self.given_up.retain(|peer| !self.absent.contains(peer));
-    }
 }
 
 /// One node's voters, and the successors that it accepts.

@@ -524,7 +524,6 @@ impl StableView {
             peers.retain(|peer| !self.is_member(peer));
             peers.truncate(MAX_REMEMBERED);
         }
-        departures.strip_nominations();
         for peer in &departures.ended {
             self.absences.record(peer, Fate::Ended);
         }

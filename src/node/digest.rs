@@ -148,13 +148,6 @@ mod tests {
         assert_eq!(Digest::from_heartbeat(&repeats.encode(&three), Some(&unknown)), three);
     }
 
-    // A 0.1.5 peer repeats its whole digest until it has this node's capabilities.
-    #[test]
-    fn an_unchanged_digest_may_arrive_whole() {
-        let two = digest(&["a", "b"]);
-        assert_eq!(Digest::from_heartbeat(&two.to_buckets(), Some(&two)), two);
-    }
-
     #[test]
     fn only_stable_differences_are_reported() {
         let (one, two) = (digest(&["a"]), digest(&["a", "b"]));

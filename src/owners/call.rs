@@ -17,7 +17,7 @@ use super::host::{Connection, Host, connection};
 use super::kept::Hop;
 use super::lookups::{Location, Mark, Question, back_off};
 use super::name::{Flavor, ServiceName};
-use super::queue::{Response, UNTIMED_CAPACITY};
+use super::queue::Response;
 use super::routes::{Client, RESTART_TIME, Search};
 use super::rules::Mutation;
 use super::sequencer::{Place, Sequencer, SequencerId};
@@ -34,6 +34,8 @@ use crate::types::{NodeId, Peer};
 
 /// The time that an owner gets to answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most bytes of calls that may be open at an owner that gets no probes.
+const UNPROBED_BYTES: usize = 1 << 20;
 /// Once all serving nodes drain, the time for which a stopping actor's call waits for the last owner of the target's
 /// partition to claim it again.
 const RECLAIM_TIME: Duration = Duration::from_secs(2);
@@ -335,7 +337,7 @@ impl Outgoing {
         self.client.handle_served();
         place.handle_owner(&location.owner.node);
         let budget = self.client.budget_at(&self.first_hop(&location).node);
-        let limit = if self.may_probe(&location.owner) { usize::MAX } else { UNTIMED_CAPACITY };
+        let limit = if self.may_probe(&location.owner) { usize::MAX } else { UNPROBED_BYTES };
         let bytes = (self.payload.len() + self.key.encoded_len()).max(MIN_CHARGE);
         let reserved = budget.reserve(place.in_flight(), bytes, limit).await.ok_or(CallError::NoOwner)?;
         Ok((location, reserved))
@@ -449,7 +451,7 @@ impl Outgoing {
     }
 
     /// Returns `false` for the owner of a service's partition that this node has no session with, as behind a bridge.
-    /// It gets no probes, so the calls that are open at it are limited to what any queue admits.
+    /// It gets no probes, so the calls that are open at it are limited to [`UNPROBED_BYTES`].
     fn may_probe(&self, owner: &Peer) -> bool {
         self.client.name.flavor == Flavor::Actors
             || owner == self.driver.node.me()

@@ -65,11 +65,11 @@ pub enum CallError {
     Request(#[from] RequestError),
     /// This node has been started into a cluster whose release is [too old](crate::guide::upgrade#older-clusters).
     #[error(
-        "the call did not run: it needs release 0.1.5 or later on {}",
+        "the call did not run: it needs release 0.2.0 or later on {}",
         nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")
     )]
     NeedsUpgrade {
-        /// The nodes that are older than 0.1.5.
+        /// The nodes that are older than 0.2.0.
         nodes: Vec<NodeId>,
     },
 }

@@ -29,7 +29,7 @@ pub(super) struct Placement {
     name: String,
     partitions: u32,
     /// True if all nodes get equal shares. Only actors that follow no cache can, because caches place partitions by the
-    /// ring. So do the services of release 0.1.5, and all nodes must choose the same owners.
+    /// ring. So do the services of release 0.2.0, and all nodes must choose the same owners.
     is_balanced: bool,
     /// The nodes that get partitions.
     takers: VecSet<Peer>,

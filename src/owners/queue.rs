@@ -18,13 +18,9 @@ use super::stats::Stats;
 use super::wire::Outcome;
 use crate::cache::Term;
 use crate::driver::accepted::Held;
-use crate::requests::handlers::MIN_CHARGE;
 use crate::runtime::sync::Mutex;
 use crate::runtime::timing::FOREVER;
 
-/// The size above which calls without a deadline are refused. Release 0.1.5 sends those in the first round trip of
-/// a link, and they would otherwise wait in the queue for any time.
-pub(super) const UNTIMED_CAPACITY: usize = 1 << 20;
 /// The time after which the application's code counts as stuck, if it has not asked for the next call.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,13 +48,6 @@ struct Waiting {
     _counted: Held,
 }
 
-impl Waiting {
-    /// Returns the bytes with which the call counts against `UNTIMED_CAPACITY`.
-    fn charge(&self) -> usize {
-        self.job.call.payload.len().max(MIN_CHARGE)
-    }
-}
-
 /// The key that the application's code is busy with, or that waits for it.
 #[derive(Clone)]
 struct Busy {
@@ -70,7 +59,6 @@ struct Busy {
 struct State {
     is_closed: bool,
     waiting: BTreeMap<u64, Box<Waiting>>,
-    bytes: usize,
     last_number: u64,
     busy: Option<Busy>,
     /// [`Waiting::passed`] of the call that the reader has taken last.
@@ -85,12 +73,6 @@ impl State {
         if let Some(passed) = self.current.take() {
             let _has_ended = passed.send(());
         }
-    }
-
-    fn remove(&mut self, number: u64) -> Option<Box<Waiting>> {
-        let waiting = self.waiting.remove(&number)?;
-        self.bytes -= waiting.charge();
-        Some(waiting)
     }
 
     /// Returns `true` if the reply would probably be too late. In an overload, every call reaches the front just before
@@ -144,11 +126,7 @@ impl Queue {
         if state.is_closed {
             return Err(Outcome::NotOwner);
         }
-        if deadline.is_none() && state.bytes > 0 && state.bytes + waiting.charge() > UNTIMED_CAPACITY {
-            return Err(Outcome::Busy);
-        }
         state.busy.get_or_insert_with(|| Busy { key: waiting.job.call.key.clone(), since: waiting.arrived });
-        state.bytes += waiting.charge();
         state.last_number += 1;
         let number = state.last_number;
         state.waiting.insert(number, Box::new(waiting));
@@ -167,8 +145,7 @@ impl Queue {
             state.durations = [now.saturating_duration_since(busy.since), state.durations[0]];
         }
         loop {
-            let number = *state.waiting.first_key_value()?.0;
-            let waiting = state.remove(number)?;
+            let (_, waiting) = state.waiting.pop_first()?;
             if !state.is_too_late(&waiting, now) {
                 state.busy = Some(Busy { key: waiting.job.call.key.clone(), since: now });
                 state.current = Some(waiting.passed);
@@ -193,7 +170,6 @@ impl Queue {
     pub(crate) fn refuse_all(&self, response: &Response) {
         let mut state = self.state.lock();
         let refused = std::mem::take(&mut state.waiting);
-        state.bytes = 0;
         state.busy = None;
         state.pass_current();
         drop(state);
@@ -274,7 +250,7 @@ impl Queued {
             () = is_one_too_many => return (Outcome::TooManyKept, Bytes::new()),
             () = sleep_until(deadline) => {}
         }
-        if self.queue.state.lock().remove(self.number).is_none() {
+        if self.queue.state.lock().waiting.remove(&self.number).is_none() {
             return (Outcome::TimedOut, Bytes::new());
         }
         self.queue.stats.expired.add(1);
@@ -300,23 +276,5 @@ impl<'a> KeptReply<'a> {
 impl Drop for KeptReply<'_> {
     fn drop(&mut self) {
         self.0.state.lock().kept -= 1;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::tests::golden::peer;
-
-    #[tokio::test]
-    async fn only_calls_without_a_deadline_are_refused_by_a_full_queue() {
-        let queue = Queue::new(&Arc::default());
-        let push = |deadline| {
-            let payload = vec![0; UNTIMED_CAPACITY].into();
-            queue.push(Call { from: peer("a").node, key: "k".into(), payload, deadline }, false)
-        };
-        let _first = push(None).unwrap();
-        assert_eq!(push(None).err(), Some(Outcome::Busy));
-        assert!(push(Some(Instant::now() + STUCK_AFTER)).is_ok());
     }
 }

@@ -1,7 +1,7 @@
 //! The exchange of statuses with a member, which renews the [lease](super::lease) of the node that asks.
 //!
 //! Members with a link send each other a [`Renewal`], which has only the [changes](super::delta) of the status. Through
-//! a bridge, they send the whole status each time. So does release 0.1.5 in the first round trip of a link.
+//! a bridge, they send the whole status each time.
 //!
 //! Invariant: in either form, a message counts for a lease only if its receiver has the sender's status as of then.
 

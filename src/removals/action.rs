@@ -21,7 +21,7 @@ const SHARDS_PER_TURN: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Action {
     Leave(Group),
-    /// A socket's close frame follows the action on the wire, where release 0.1.5 does not look.
+    /// A socket's close frame follows the action on the wire.
     Close(#[serde(skip)] Option<Farewell>),
 }
 

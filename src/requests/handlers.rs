@@ -48,8 +48,7 @@ pub struct Request {
     pub group: Option<Group>,
     /// The caller's payload.
     pub payload: Bytes,
-    /// When the caller stops waiting for the reply, plus the time that the request took to arrive. `None` if the caller
-    /// runs release 0.1.5 and has only just connected.
+    /// When the caller stops waiting for the reply, plus the time that the request took to arrive. It is never `None`.
     pub deadline: Option<Instant>,
 }
 
@@ -269,14 +268,9 @@ fn is_valid_length(name: &str) -> bool {
 }
 
 /// Decodes a peer's request, and the name of its handler.
-fn decode_request(from: &NodeId, service: Service, body: &[u8]) -> Option<(String, Request)> {
-    let (Address { handler, group }, deadline, payload) = if service == Service::TimedRequests {
-        let (Timed { address, timeout }, payload) = wire::decode(body)?;
-        (address, Some(Instant::now() + timeout.min(FOREVER)), payload)
-    } else {
-        let (address, payload) = wire::decode(body)?;
-        (address, None, payload)
-    };
+fn decode_request(from: &NodeId, body: &[u8]) -> Option<(String, Request)> {
+    let (Timed { address: Address { handler, group }, timeout }, payload) = wire::decode(body)?;
+    let deadline = Some(Instant::now() + timeout.min(FOREVER));
     Some((handler, Request { from: from.clone(), group, payload, deadline }))
 }
 
@@ -305,10 +299,10 @@ async fn say_farewell(driver: Arc<Driver>) {
 impl Extension for Handlers {
     fn serve(&self, driver: &Arc<Driver>, call: &IncomingCall<'_>) -> Option<Served> {
         let IncomingCall { session, number, service, body } = *call;
-        if !matches!(service, Service::Requests | Service::TimedRequests) {
+        if service != Service::TimedRequests {
             return None;
         }
-        let Some((handler, request)) = decode_request(&session.peer.node, service, body) else {
+        let Some((handler, request)) = decode_request(&session.peer.node, body) else {
             return Some(Served::Now(Err(Declined::Malformed)));
         };
         let answer_now = |status: Status| Served::Now(Ok(wire::encode(&status, &[])));
@@ -467,28 +461,4 @@ fn register(
     }
     state.insert(name.clone(), function, max_reply_len);
     Ok(Handler { driver: Arc::downgrade(driver), name })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::transport::memory::Network;
-
-    // Catches: declining the requests that release 0.1.5 sends in the first round trip of a link.
-    #[tokio::test(start_paused = true)]
-    async fn a_request_without_a_deadline_is_served() {
-        let network = Network::new();
-        let a = Muster::builder("test").transport(network.node("a")).start().await.unwrap();
-        let b = Muster::builder("test").transport(network.node("b")).start().await.unwrap();
-        let echo = |request: Request| {
-            assert_eq!(request.deadline, None);
-            std::future::ready(request.payload)
-        };
-        let _handler = serve(b.driver(), "echo".into(), usize::MAX, echo).unwrap();
-        tokio::time::sleep(Duration::from_secs(5)).await;
-
-        let body = wire::encode(&Address { handler: "echo".into(), group: None }, b"x");
-        let call = a.driver().call_and_report(b.driver().node.me(), Service::Requests, body, FOREVER, || {});
-        assert_eq!(wire::decode(&call.await.unwrap()), Some((Status::Replied, "x".into())));
-    }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::Group;
 
-/// The head of a request to `Service::Requests`, which release 0.1.5 uses in the first round trip of a link.
+/// The handler that a request is for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Address {
     pub(crate) handler: String,

@@ -41,13 +41,10 @@ pub(crate) enum Service {
     Presence = 10,
     /// A page of the peer's groups.
     Groups = 11,
-    /// A request to one of the application's handlers, from a 0.1.5 peer that does not have this node's
-    /// capabilities yet.
-    Requests = 13,
     /// The nodes that have left the caller's view, followed by its ballot: the nodes that it counts as voters when it
     /// decides on the majority, and the next voters that it accepts.
     Ballot = 14,
-    /// Like `Requests`, with the time that the caller will wait.
+    /// A request to one of the application's handlers, with the time that the caller will wait.
     TimedRequests = 15,
 }
 
@@ -92,16 +89,10 @@ impl Service {
             Self::Status,
             Self::Presence,
             Self::Groups,
-            Self::Requests,
             Self::Ballot,
             Self::TimedRequests,
         ];
         all.into_iter().find(|service| *service as u8 == number)
-    }
-
-    /// Returns `true` for a request to one of the application's handlers, as opposed to the library's own calls.
-    pub(crate) fn is_request(self) -> bool {
-        matches!(self, Self::Requests | Self::TimedRequests)
     }
 }
 

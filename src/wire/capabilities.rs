@@ -2,9 +2,9 @@
 //!
 //! The envelope's version stays 1.0, because a node drops every frame with a higher one. Instead, a node asks each peer
 //! for its capabilities at the start of a session, through [`Service::Capabilities`], and refuses a peer that lacks one
-//! of 0.1.5; see `driver/gate.rs`.
+//! of 0.2.0; see `driver/gate.rs`.
 //!
-//! Invariant: a message that 0.1.5 does not know is sent only to a peer whose answer has the matching capability.
+//! Invariant: a message that 0.2.0 does not know is sent only to a peer whose answer has the matching capability.
 //!
 //! The answer is a little-endian set of 64 bits, followed by the fields of `driver/introduction.rs`. Bits that this
 //! release does not know are ignored. The body of the request is described in `limits.rs`.
@@ -18,11 +18,9 @@ use serde::{Serialize, Serializer};
 
 /// The bit of a build with the feature `presence`.
 const PRESENCE: u32 = 14;
-/// The bit of release 0.2.0, whose histories store headers.
-const HISTORY_HEADERS: u32 = 35;
-/// The other bits of 0.1.5, which every peer must have. This node must send them all, because 0.1.5 falls back to older
-/// messages for a peer that lacks one.
-const REQUIRED: u64 = 0x7_FFFF_9EBF;
+/// The other bits of 0.2.0, which every peer must have. This node must send them all, because 0.2.0 refuses a peer that
+/// lacks one of the bits below 35, and stores no headers beside a peer that lacks that one.
+const REQUIRED: u64 = 0xF_FFFF_9EBF;
 
 /// The bit of each capability, with its name in summaries and logs. Never reuse a bit.
 const NAMES: [(u32, &str); 33] = [
@@ -58,24 +56,23 @@ const NAMES: [(u32, &str); 33] = [
     (32, "actor-lists"),
     (33, "history-pages"),
     (34, "late-acks"),
-    (HISTORY_HEADERS, "history-headers"),
+    (35, "history-headers"),
 ];
 
 /// The protocol features that a node supports.
 ///
 /// [`Summary::capabilities`](crate::Summary::capabilities) has those of each peer. Serializes as a list of names.
 ///
-/// Every node that can join the cluster has all capabilities of release 0.1.5, except that a build without the feature
+/// Every node that can join the cluster has all capabilities of release 0.2.0, except that a build without the feature
 /// `presence` lacks the one of that name. A node that lacks any other is
-/// [refused](crate::guide::upgrade#older-clusters). This release adds `history-headers`: a history stores headers only
-/// while every node has it.
+/// [refused](crate::guide::upgrade#older-clusters).
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Capabilities(u64);
 
 impl Capabilities {
     /// Returns the capabilities of this release.
     pub fn current() -> Self {
-        Self(REQUIRED | (1 << HISTORY_HEADERS) | (u64::from(cfg!(feature = "presence")) << PRESENCE))
+        Self(REQUIRED | (u64::from(cfg!(feature = "presence")) << PRESENCE))
     }
 
     /// Returns true if the set has no capability.
@@ -97,11 +94,6 @@ impl Capabilities {
     #[cfg(feature = "presence")]
     pub(crate) fn has_presence(self) -> bool {
         self.has(PRESENCE)
-    }
-
-    #[cfg(feature = "cache")]
-    pub(crate) fn has_history_headers(self) -> bool {
-        self.has(HISTORY_HEADERS)
     }
 
     fn has(self, bit: u32) -> bool {

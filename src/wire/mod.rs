@@ -15,7 +15,7 @@
 //! Decoding never panics and allocates at most a small multiple of the head's length: each length field is checked
 //! against the remaining bytes first.
 //!
-//! # What 0.1.5 and this release do with unknown input
+//! # What 0.2.0 and this release do with unknown input
 //!
 //! | a newer peer sends | the node |
 //! |---|---|

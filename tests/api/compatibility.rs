@@ -21,7 +21,12 @@ const MOMENT: Duration = Duration::from_millis(10);
 const ANSWER: [u8; 5] = [1, 0, 2, 1, 0];
 const DECLINED_AS_BUSY: [u8; 6] = [1, 0, 2, 3, 0, 0];
 const DECLINED_AS_UNKNOWN: [u8; 6] = [1, 0, 2, 3, 0, 1];
-const CAPABILITIES_OF_0_1_5: [u8; 8] = 0x7_FFFF_DEBF_u64.to_le_bytes();
+const RELEASED_CAPABILITIES: u64 = 0xF_FFFF_DEBF;
+
+/// Returns the body of an answer with no zone, from a peer whose removals have left nobody out.
+fn introduction(capabilities: u64) -> Vec<u8> {
+    [&capabilities.to_le_bytes()[..], &[0, 0]].concat()
+}
 
 fn peer(name: &str) -> Peer {
     Peer::new(NodeId::new(name).unwrap(), Incarnation::MIN)
@@ -72,9 +77,9 @@ impl Scripted {
         (a, b)
     }
 
-    /// Answers a's request as 0.1.5 does, and then asks the same.
+    /// Answers a's request as 0.2.0 does, and then asks the same.
     async fn introduce(&self) {
-        self.receive(Lane::Control, &ANSWER, &CAPABILITIES_OF_0_1_5).await;
+        self.receive(Lane::Control, &ANSWER, &introduction(RELEASED_CAPABILITIES)).await;
         self.receive(Lane::Control, &[1, 0, 2, 0, 1, 1], &[]).await;
     }
 
@@ -120,13 +125,24 @@ async fn peers_learn_each_others_capabilities() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_lacks_any_capability_but_presence_is_refused() {
-    let all = u64::from_le_bytes(CAPABILITIES_OF_0_1_5);
+    let all = RELEASED_CAPABILITIES;
     for bit in (0..64).filter(|bit| all & (1 << bit) != 0) {
         let (a, b) = Scripted::start_unanswered().await;
-        b.receive(Lane::Control, &ANSWER, &(all & !(1 << bit)).to_le_bytes()).await;
+        b.receive(Lane::Control, &ANSWER, &introduction(all & !(1 << bit))).await;
         let is_presence = bit == 14;
         assert_eq!(a.changes().borrow().view.contains(&peer("b")), is_presence, "without bit {bit}");
-        assert_eq!(a.health().serving.to_string().contains("node b is older than 0.1.5"), !is_presence);
+        assert_eq!(a.health().serving.to_string().contains("node b is older than 0.2.0"), !is_presence);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_whose_answer_is_incomplete_is_refused() {
+    let answer = introduction(RELEASED_CAPABILITIES);
+    for len in 0..answer.len() {
+        let (a, b) = Scripted::start_unanswered().await;
+        b.receive(Lane::Control, &ANSWER, &answer[..len]).await;
+        assert_eq!(a.changes().borrow().view.len(), 1, "with {len} bytes");
+        assert!(a.health().serving.to_string().contains("node b is older than 0.2.0"));
     }
 }
 
@@ -160,7 +176,7 @@ async fn a_busy_or_silent_peer_is_asked_again_and_not_taken_for_old() {
     assert_eq!(error.reasons, [Reason::Starting]);
     assert!(b.requests() > 2 && b.requests() == b.sent.lock().len());
     // A later release: more bits, and more bytes.
-    b.receive(Lane::Control, &ANSWER, &[0xff; 20]).await;
+    b.receive(Lane::Control, &ANSWER, &[introduction(u64::MAX), vec![0xff; 10]].concat()).await;
     assert_eq!(capabilities_of_b(&a), Some(Capabilities::current()));
 }
 
@@ -172,7 +188,7 @@ async fn a_node_whose_only_peer_vanishes_unanswered_has_started_alone() {
     assert_eq!(a.health().majority.reasons, [Reason::StartedAlone]);
 }
 
-/// A node of 0.1.5 sends broadcasts before it answers.
+/// The answer travels on another lane, so a peer's broadcasts can overtake it.
 #[tokio::test(start_paused = true)]
 async fn the_broadcasts_before_the_answer_are_delivered_or_cause_a_gap() {
     for expected in [10, 4] {

@@ -1,5 +1,5 @@
-//! Nodes beside peers that are older than 0.1.5, on links with latency. An "old" node runs this release, and its
-//! transport hides a capability. `.ci/run upgrade` tests the real releases.
+//! Nodes beside peers that are older than 0.2.0, on links with latency. An "old" node runs this release, and its
+//! transport hides a capability. `.ci/run upgrade` tests the real release.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -16,14 +16,14 @@ const LATENCY: Range<Duration> = Duration::from_millis(1)..Duration::from_millis
 const WHILE: Duration = Duration::from_secs(10);
 const LONG: Duration = Duration::from_secs(300);
 
-/// Removes the last capability of 0.1.5 from the node's answers.
+/// Removes the last capability of 0.2.0 from the node's answers.
 struct Aged(MemoryTransport);
 
 fn aged(mut frame: Frame) -> Frame {
     // The answer to call 0.
     if frame.head[..] == [1, 0, 2, 1, 0] {
         let mut body = frame.body.to_vec();
-        body[4] &= !4;
+        body[4] &= !8;
         frame.body = body.into();
     }
     frame
@@ -85,13 +85,13 @@ fn outdated(reasons: &[Reason]) -> Vec<&str> {
 async fn assert_shut_out(node: &Muster, by: &[&str]) {
     let error = node.until_ready(LONG).await.unwrap_err();
     assert_eq!(outdated(&error.reasons), by, "{error}");
-    assert!(error.to_string().contains("upgrade the cluster to 0.1.5 first"), "{error}");
+    assert!(error.to_string().contains("upgrade the cluster to 0.2.0 first"), "{error}");
     let health = node.health();
     assert_eq!(outdated(&health.serving.reasons), by);
     assert_eq!(outdated(&health.started.reasons), by);
     assert!(health.live.ok);
     let error = node.broadcast("room", "text").await.unwrap_err();
-    assert!(error.to_string().ends_with(&format!("0.1.5 or later on {}", by.join(", "))), "{error}");
+    assert!(error.to_string().ends_with(&format!("0.2.0 or later on {}", by.join(", "))), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -51,7 +51,7 @@ class FakeSocket {
   }
 
   refuse(key, retry, fields) {
-    this.emit({ type: 'error', key, error: 'no', retry, ...fields })
+    this.emit({ type: 'error', key, error: 'no', retry, outcome: retry ? 'unknown' : 'refused', ...fields })
   }
 }
 
@@ -148,7 +148,7 @@ test('only a connection that has lasted resets the back-off', async () => {
   assert.equal(sockets.length, 9)
 })
 
-test('with a 0.1.5 server, the close code decides on a reconnect', async () => {
+test('with a server that announces no close, the close code decides on a reconnect', async () => {
   for (const code of [1001, 1005, 1006, 1011, 1012, 1013, 3000, 3999]) {
     const { chat, socket } = await joined()
     socket.end(code)

@@ -202,8 +202,8 @@ describe('the browser module', { concurrency: 4, timeout: 8 * WATCHDOG }, () => 
     assert.deepEqual([readFileSync(await download.path(), 'utf8'), await page.textContent('#messages b')], ['42', 'ada'])
   })
 
-  test('the module of 0.1.5 gets a large message, bytes and a final close', async t => {
-    const released = readFileSync(new URL('../processes/browser_module/muster-0.1.5.js', import.meta.url))
+  test('the module of 0.2.0 gets a large message, bytes and a final close', async t => {
+    const released = readFileSync(new URL('../processes/browser_module/muster-0.2.0.js', import.meta.url))
     let server
     const upgrade = (request, client) => (server = dial(request, client)).pipe(client)
     const page = await openPage(t, Object.assign(await startSite(t, { '/muster.js': released }), { upgrade }))

@@ -10,7 +10,6 @@ pub mod golden;
 pub mod latency;
 #[cfg(feature = "nats")]
 pub mod nats;
-pub mod released;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -34,9 +33,9 @@ pub const WATCHDOG: Duration = Duration::from_secs(60);
 /// The longest stall that a test on the real clock survives, where a timeout must stay below [`WATCHDOG`].
 pub const LONG_STALL: Duration = Duration::from_secs(15);
 
-/// The answer of a peer that a test plays to a node's request for its capabilities, which are those of 0.1.5.
+/// The answer of a peer that a test plays to a node's request for its capabilities, as 0.2.0 sends it.
 pub fn introduction() -> Frame {
-    Frame::new(Lane::Control, vec![1, 0, 2, 1, 0], 0x7_FFFF_DEBF_u64.to_le_bytes().to_vec())
+    Frame::new(Lane::Control, vec![1, 0, 2, 1, 0], vec![0xbf, 0xde, 0xff, 0xff, 0x0f, 0, 0, 0, 0, 0])
 }
 
 /// The size of a workload: `full` in release builds, and a fifth of it in debug builds, where the library

@@ -1,53 +1,13 @@
 //! Removals that look complete although a node has not carried them out.
 
-use async_trait::async_trait;
 use muster_router::history::{HistoryConfig, Start};
-use muster_router::transport::memory::{MemoryTransport, Network};
-use muster_router::transport::{Frame, Inbound, SendError, Transport, TransportError};
-use muster_router::{GapCause, Inbox, Muster, NodeId, Received};
+use muster_router::transport::memory::Network;
+use muster_router::{GapCause, Inbox, Muster, Received};
 use tokio::time::{advance, sleep};
 
 use crate::listener::Listener;
 use crate::peer::*;
-use crate::support::{WATCHDOG, group_routed_by, node_id, settle, start};
-
-/// Ends the node's answers about its capabilities where those of 0.1.5 end.
-struct Released(MemoryTransport);
-
-fn released(mut frame: Frame) -> Frame {
-    // The answer to call 0.
-    if frame.head[..] == [1, 0, 2, 1, 0] {
-        frame.body.truncate(8);
-    }
-    frame
-}
-
-#[async_trait]
-impl Transport for Released {
-    fn node(&self) -> &NodeId {
-        self.0.node()
-    }
-
-    async fn start(&self, inbound: Inbound) -> Result<muster_router::Peer, TransportError> {
-        self.0.start(inbound).await
-    }
-
-    async fn send(&self, to: &muster_router::Peer, frame: Frame) -> Result<(), SendError> {
-        self.0.send(to, released(frame)).await
-    }
-
-    fn try_send(&self, to: &muster_router::Peer, frame: Frame) -> Result<(), SendError> {
-        self.0.try_send(to, released(frame))
-    }
-
-    fn max_frame(&self) -> usize {
-        self.0.max_frame()
-    }
-
-    async fn shutdown(&self) {
-        self.0.shutdown().await;
-    }
-}
+use crate::support::{WATCHDOG, group_routed_by, node_id, start};
 
 fn network() -> Network {
     let network = Network::with_seed(1);
@@ -58,17 +18,6 @@ fn network() -> Network {
         }
     }
     network
-}
-
-/// Starts three nodes, of which `a` and `b` answer like 0.1.5.
-async fn beside_released_nodes() -> (Network, [Muster; 3]) {
-    let network = network();
-    let builder = |name| Muster::builder("rooms").transport(Released(network.node(name)));
-    let a = builder("a").start().await.unwrap();
-    let b = builder("b").start().await.unwrap();
-    let nodes = [a, b, start(&network, "c").await];
-    settle(&nodes).await;
-    (network, nodes)
 }
 
 fn cut_off_c(network: &Network) {
@@ -182,15 +131,8 @@ async fn ban_during(fault: Fault, (network, [a, b, c]): (Network, [Muster; 3])) 
 // Catches: a banned user who receives the room again when the node returns
 #[tokio::test(start_paused = true)]
 async fn a_node_that_was_presumed_dead_closes_its_clients_before_it_delivers_more() {
-    for fault in [Fault::Split, Fault::Freeze, Fault::Refusal] {
+    for fault in [Fault::Split, Fault::Freeze, Fault::Refusal, Fault::Pause] {
         ban_during(fault, three_nodes(1).await).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_node_infers_its_presumed_death_beside_nodes_of_the_last_release() {
-    for fault in [Fault::Split, Fault::Pause, Fault::Refusal] {
-        ban_during(fault, beside_released_nodes().await).await;
     }
 }
 
@@ -310,8 +252,8 @@ async fn a_removal_on_a_node_that_has_not_noticed_its_absence_names_its_peers() 
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_removals_still_name_closes_no_client() {
-    for (is_released, is_link_only) in [(false, false), (false, true), (true, false), (true, true)] {
-        let (network, nodes) = if is_released { beside_released_nodes().await } else { three_nodes(4).await };
+    for is_link_only in [false, true] {
+        let (network, nodes) = three_nodes(4).await;
         let mut users = Vec::new();
         for node in &nodes {
             users.push(User::on(node, "user").await);

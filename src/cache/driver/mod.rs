@@ -255,7 +255,7 @@ impl Caches {
 
 impl Extension for Caches {
     fn peer_up(&self, driver: &Arc<Driver>, session: &Arc<Session>) {
-        let link = Arc::new(Outbound::new(session.zone().cloned(), session.capabilities()));
+        let link = Arc::new(Outbound::new(session.zone().cloned()));
         let sender = link.clone();
         let renewer = self.renewer.clone();
         renewer.update(driver, |renewals| renewals.handle_peer_up(&session.peer));

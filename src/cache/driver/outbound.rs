@@ -17,11 +17,8 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::MAX_CACHES;
-use crate::cache::error::CacheError;
 use crate::cache::node::codec::body::BodyWriter;
 use crate::cache::node::{Message, codec};
-use crate::cache::operation::log::LogCommand;
-use crate::cache::operation::{Command, WriteCommand};
 use crate::config::Zone;
 use crate::driver::Driver;
 use crate::driver::session::Session;
@@ -29,7 +26,6 @@ use crate::runtime::bounded_yield::BoundedYield;
 use crate::runtime::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
-use crate::wire::capabilities::Capabilities;
 use crate::wire::{self, CacheHead};
 
 /// A frame accepts no more messages once it has reached this size.
@@ -70,7 +66,6 @@ struct Queue {
 pub(super) struct Outbound {
     /// The peer's zone, which each cache learns with the link.
     zone: Option<Zone>,
-    capabilities: Capabilities,
     control: Mutex<Queue>,
     bulk: Mutex<Queue>,
     /// True once the session has ended. A lane's flag stays locked while a flush passes its frames to the transport, so
@@ -98,20 +93,8 @@ impl Queue {
 }
 
 impl Outbound {
-    pub(super) fn new(zone: Option<Zone>, capabilities: Capabilities) -> Self {
-        Self { zone, capabilities, ..Self::default() }
-    }
-
-    /// Returns the error for a forwarded command that the peer's release cannot decode.
-    pub(super) fn check_known(&self, to: &Peer, message: &Message) -> Result<(), CacheError> {
-        if !self.capabilities.has_history_headers()
-            && let Message::Command(forward) = message
-            && let Command::Write(WriteCommand::Log(log)) = &forward.command
-            && log.has_headers()
-        {
-            return Err(LogCommand::needs_upgrade(vec![to.node.clone()]));
-        }
-        Ok(())
+    pub(super) fn new(zone: Option<Zone>) -> Self {
+        Self { zone, ..Self::default() }
     }
 
     pub(super) fn zone(&self) -> Option<&Zone> {

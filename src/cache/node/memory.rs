@@ -56,15 +56,12 @@ const MAX_EVICTION_BYTES: u64 = 4 << 20;
 
 /// How long a primary refuses new idempotency keys. A node that is still full asks again after [`PRESSURE`].
 const KEY_REFUSAL: Duration = Duration::from_secs(2);
-/// Release 0.1.5 ignores a selection among the bare logs. After this many requests without effect, a backup asks for the
-/// selection among all logs.
-const MAX_IGNORED_REQUESTS: u8 = 2;
 
 /// A primary's answer to a [`Shrink`] for which it has skipped all records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Evict {
     pub(crate) partition: PartitionId,
-    /// Always 0. Release 0.1.5 takes any other number for a request to evict.
+    /// Always 0, and never read. The field stays because 0.2.0 decodes it.
     pub(crate) bytes: u64,
 }
 
@@ -123,12 +120,8 @@ struct Requested {
 }
 
 impl Requested {
-    fn is_served(&self, removals: u64) -> bool {
-        removals.wrapping_sub(self.removals) > self.margin
-    }
-
     fn has_ended(&self, removals: u64, now: Duration) -> bool {
-        self.is_served(removals) || self.until <= now
+        removals.wrapping_sub(self.removals) > self.margin || self.until <= now
     }
 }
 
@@ -142,8 +135,6 @@ struct Account {
     /// Bytes that the replica has to give up, but that are less than a record.
     debt: u64,
     requested: Option<Requested>,
-    /// The number of consecutive requests that have ended without being served.
-    ignored: u8,
     /// Set in a history, from a survey until the next eviction.
     census: Option<Box<Census>>,
     usage: HistoryUsage,
@@ -274,10 +265,8 @@ impl Memory {
         let Some(replica) = shared.replicas.get(index) else { return };
         let Some(account) = self.accounts.get_mut(index) else { return };
         let store = replica.store();
-        if let Some(ended) = account.requested.take_if(|request| request.has_ended(store.removals(), now)) {
+        if account.requested.take_if(|request| request.has_ended(store.removals(), now)).is_some() {
             account.census = None;
-            account.ignored =
-                if ended.is_served(store.removals()) { 0 } else { account.ignored.saturating_add(1) };
         }
         account.heads_requested.take_if(|request| request.has_ended(store.removals(), now));
         let mut leaving = account.requested.map_or(0, |request| request.bytes);
@@ -490,8 +479,7 @@ impl Memory {
         let replica = shared.replicas.get(index)?;
         let primary = replica.config()?.epoch.primary.clone();
         let account = self.accounts.get_mut(index)?;
-        let among_bare = level.among_bare.filter(|_| account.ignored < MAX_IGNORED_REQUESTS);
-        let selection = among_bare.or(level.among_all)?;
+        let selection = level.selection?;
         let selected = account.census.as_ref()?.selected_by(selection);
         if selected.records == 0 || account.requested.is_some() || !can_evict(&primary, replica, shared) {
             return None;
@@ -727,25 +715,6 @@ mod tests {
         let [primary, backup] = lens(&nodes);
         // Bytes are converted to records by estimates of their sizes.
         assert!((195..=205).contains(&primary) && backup == primary, "{primary} and {backup}");
-    }
-
-    // Catches: a backup that stays above its limit, because its primary has release 0.1.5.
-    #[test]
-    fn a_backup_whose_requests_are_ignored_selects_among_all_logs() {
-        let [_, mut backup] = owners(&CacheKind::Logs.cache_name(""));
-        let is_among_all = [0, 1, 2].map(|turn| {
-            let now = PRESSURE * turn;
-            let mut histogram = Histogram::default();
-            backup.survey_logs(&mut histogram, now);
-            let level = histogram.level(1000, 0).unwrap();
-            assert!(backup.trim_logs(level, now));
-            let mut outputs = std::iter::from_fn(|| backup.poll_output());
-            outputs.any(|output| {
-                matches!(output, Output::Send { message: Message::Trim(trim), .. }
-                    if Some(trim.request.request()) == level.among_all.map(Request::Evict))
-            })
-        });
-        assert_eq!(is_among_all, [false, false, true]);
     }
 
     /// The wire format. Changing it breaks compatibility between releases.

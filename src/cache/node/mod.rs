@@ -567,10 +567,9 @@ impl CacheNode {
         StrongDispatch::new(&mut self.shared, now)
     }
 
-    /// Handles a `Forward` that the driver dropped with `error`: the send queue to `to` was full, or that peer is too
-    /// old.
-    pub(crate) fn not_sent(&mut self, to: &Peer, request: u64, error: CacheError, now: Duration) {
-        self.calls.not_sent(to, request, error, now, &mut self.shared);
+    /// Handles a `Forward` that the driver dropped because the send queue to `to` was full.
+    pub(crate) fn not_sent(&mut self, to: &Peer, request: u64, now: Duration) {
+        self.calls.not_sent(to, request, now, &mut self.shared);
         self.run_to_quiescence(now);
     }
 

@@ -4,8 +4,8 @@
 //! caller's node has never met. Each node tells a peer at the start of their session when it may last have left that
 //! peer out, so the peer can act before it handles any frame.
 //!
-//! A peer on release 0.1.5 does not say, and a new peer knows nothing of the nodes that it has replaced. With those,
-//! this node goes by how long it has been cut off or paused.
+//! A new peer knows nothing of the nodes that it has replaced. With such a peer, this node goes by how long it has been
+//! cut off or paused.
 
 use std::ops::Range;
 
@@ -19,9 +19,10 @@ use crate::types::Peer;
 const PAUSE: Time = Time::from_secs(1);
 
 /// A peer's account of its removals. It is on the wire, so never reorder the variants.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LeftOut {
     /// Since their last session, no removal of the sender can have left the receiver out.
+    #[default]
     Never,
     /// One may have done so this long ago.
     Ago(Time),
@@ -101,24 +102,21 @@ impl Gaps {
 
 // As the node of the members.
 impl Gaps {
-    /// Handles the account of `peer`, which 0.1.5 does not give, before [`Gaps::handle_peer_up`]. Returns `true` if the
-    /// members may have missed a removal. `now` counts from this node's start.
+    /// Handles the account of `peer`, before [`Gaps::handle_peer_up`]. Returns `true` if the members may have missed a
+    /// removal. `now` counts from this node's start.
     pub(crate) fn handle_left_out(
         &mut self,
         peer: &Peer,
-        left_out: Option<LeftOut>,
+        left_out: LeftOut,
         is_minority: bool,
         now: Time,
     ) -> bool {
         self.pauses.handle_awake(now);
-        let absent = self.absent.get(peer);
-        match left_out {
-            Some(LeftOut::Ago(ago)) if ago < now => true,
-            Some(_) if absent.is_some() => false,
-            // The peer was running, so its address has refused this node for a reason that may hold both ways.
-            None if is_minority && absent.is_some_and(|absent| absent.refused) => true,
-            Some(_) | None => self.has_been_away_long(is_minority, now),
+        if matches!(left_out, LeftOut::Ago(ago) if ago < now) {
+            return true;
         }
+        let is_new = !self.absent.contains_key(peer);
+        is_new && self.has_been_away_long(is_minority, now)
     }
 
     /// True if a majority may have waited `tombstone_ttl` for this node. A fifth of that allows for its having noticed

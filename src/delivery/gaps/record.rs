@@ -153,8 +153,7 @@ impl Record {
 /// The body of a request to the `Gaps` call service. The empty response confirms it.
 ///
 /// There are two messages. The plain one is the encoding of this struct. The numbered one is [`NUMBERED`], the plain
-/// one and then `runs`. A report without sequence numbers is plain, and so is every report of a 0.1.5 peer that does
-/// not have this node's capabilities yet.
+/// one and then `runs`. A report without sequence numbers is plain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
     /// True if the origin is shutting down, and has reported everything with this report.

@@ -87,16 +87,6 @@ fn abandoned_broadcasts_are_reported_with_their_numbers() {
     assert_eq!(report_of_abandoned(1..301).runs, [runs]);
 }
 
-// A 0.1.5 peer leaves the numbers out until it has this node's capabilities.
-#[test]
-fn a_report_without_numbers_raises_its_whole_count() {
-    let mut gaps = gaps();
-    meet(&mut gaps, "b", at(0, 1));
-    gaps.handle_report(&peer("b"), Report::decode(b"\x00\x00\x01\x04room\xac\x02"), None, at(0, 1));
-    assert_eq!(gaps.poll_notice().unwrap().known, Some((Group::from("room"), 300)));
-    assert_eq!(gaps.poll_notice(), None);
-}
-
 #[test]
 fn broadcasts_beyond_the_limit_on_numbers_are_counted_and_never_discounted() {
     let mut sent = report_of_abandoned((0..40_000).map(|index| 2 * index));
@@ -287,4 +277,17 @@ fn a_presumed_death_is_told_in_each_session_until_the_peer_has_read_it() {
     gaps.handle_admitted_by(&b);
     gaps.handle_peer_down(&b, 1, at(37, 1));
     assert_eq!(left_out(&mut gaps, 38), LeftOut::Never);
+}
+
+// Catches: a node that wakes among new peers, and takes the end of its pause for the start of its absence
+#[test]
+fn a_long_pause_counts_as_an_absence_beside_a_new_peer() {
+    for (tick_interval, may_have_missed) in [(1, false), (30, true)] {
+        let mut gaps = gaps();
+        for second in (0..=30).step_by(tick_interval) {
+            gaps.handle_timeout(true, at(second, 1));
+        }
+        let now = Time::from_secs(30);
+        assert_eq!(gaps.handle_left_out(&peer("d"), LeftOut::Never, false, now), may_have_missed);
+    }
 }

@@ -212,17 +212,3 @@ fn a_restart_is_remembered_after_the_node_has_left_again() {
         model.stable('a').with_fate(Fate::Ended).map(|peer| peer.incarnation.get()).collect();
     assert_eq!(ended, [2]);
 }
-
-// Catches: a nomination that is read as the end of the wait for a node, here one that has already lost its vote.
-#[test]
-fn a_node_that_release_0_1_5_nominates_is_still_awaited() {
-    let model = after("abc", "-a +x");
-    let sender = model.stable('b');
-    let mut stable = model.stable('c').clone();
-    let mut departures = sender.departures(&stable.me, |_| false);
-    departures.stable = sender.seen.members.iter().map(|peer| peer.node.clone()).collect();
-    departures.given_up = departures.absent.clone();
-    stable.handle_ballot(&sender.me, departures, sender.ballot(sender.now), sender.now);
-    assert_eq!(stable.absent().count(), 1);
-    assert_eq!(stable.with_fate(Fate::GivenUp).count(), 0);
-}

@@ -58,8 +58,6 @@ struct Net {
     next_name: u64,
     /// The acknowledgement messages that a has received.
     acks: usize,
-    /// True if only the cumulative part of a selective acknowledgement is delivered.
-    is_cumulative: bool,
 }
 
 impl Net {
@@ -74,7 +72,6 @@ impl Net {
             receipts: Vec::new(),
             next_name: 0,
             acks: 0,
-            is_cumulative: false,
         };
         for (at, node) in net.nodes.iter().enumerate() {
             (0..3).filter(|to| *to != at).for_each(|to| node.handle_peer_up(peer(to), &mut net.out[at], NOW));
@@ -200,9 +197,6 @@ impl Net {
                 );
                 match outbound {
                     Outbound::Message(message) => node.handle_message(&sender, message, out, NOW),
-                    Outbound::Selective(acks) if self.is_cumulative => {
-                        node.handle_message(&sender, Message::Progress(acks.progress), out, NOW);
-                    }
                     Outbound::Selective(acks) => node.handle_selective(&sender, acks, out),
                 }
             }
@@ -270,20 +264,6 @@ fn the_response_to_a_lone_request_acknowledges_it() {
     net.run();
     assert_eq!(net.acks, 1);
     net.catch_up();
-}
-
-// A 0.1.5 peer sends only cumulative acknowledgements until it has this node's capabilities.
-#[test]
-fn cumulative_acknowledgements_alone_complete_every_broadcast() {
-    for router in [A, B] {
-        let mut net = Net::new(Config::default());
-        net.is_cumulative = true;
-        let (slow, quiet) = (net.slow_group(router, C), net.group(router, &[C]));
-        let (first, second) = (net.send(&slow, 10).unwrap(), net.send(&quiet, 10).unwrap());
-        assert_eq!(net.receipts, []);
-        net.catch_up();
-        assert!(net.skipped(first).is_empty() && net.skipped(second).is_empty());
-    }
 }
 
 // Catches: receipts that wait for the whole batch, or a partial acknowledgement that completes too much

@@ -99,8 +99,8 @@ pub fn size_limits(input: &[u8]) -> bool {
 
 /// Fuzzes the decoder of a peer's capabilities and zone, which must survive a round trip.
 pub fn introduction(input: &[u8]) -> bool {
-    let introduction = Introduction::decode(input);
-    assert_eq!(Introduction::decode(&introduction.encode()), introduction);
+    let Some(introduction) = Introduction::decode(input) else { return false };
+    assert_eq!(Introduction::decode(&introduction.encode()).as_ref(), Some(&introduction));
     introduction.zone.is_some()
 }
 

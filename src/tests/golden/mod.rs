@@ -1,6 +1,6 @@
 //! Golden bytes of messages and stored records.
 //!
-//! The files in `tests/golden` pin the messages of 0.1.5 and every stored layout. Each holds only what its release
+//! The files in `tests/golden` pin the messages of 0.2.0 and every stored layout. Each holds only what its release
 //! added, and never changes; a later release gets a file of its own.
 //!
 //! A line holds hex digits, a section and a label. A section can continue in
@@ -34,7 +34,7 @@ pub(crate) use wire::check_frames;
 #[cfg(feature = "cache")]
 pub(crate) use wire::check_heads;
 
-/// The golden files, oldest first. The lines of new samples go into the last one.
+/// The golden files, oldest first. All are released, so new samples go into a new one.
 const RELEASES: [&str; 6] = [
     include_str!("../../../tests/golden/0.1.1.txt"),
     include_str!("../../../tests/golden/0.1.2.txt"),
@@ -51,9 +51,12 @@ pub(crate) fn check<T: Debug + PartialEq>(
     encode: impl Fn(&T) -> Vec<u8>,
     decode: impl Fn(&[u8]) -> T,
 ) {
+    checker::check(&lines_of(section).collect::<String>(), samples, encode, decode);
+}
+
+fn lines_of(section: &str) -> impl Iterator<Item = &'static str> {
     let lines = RELEASES.iter().flat_map(|file| file.split_inclusive('\n'));
-    let golden: String = lines.filter(|line| line.split_whitespace().nth(1) == Some(section)).collect();
-    checker::check(&golden, samples, encode, decode);
+    lines.filter(move |line| line.split_whitespace().nth(1) == Some(section))
 }
 
 /// Like [`check`], for values in plain postcard.

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::{assert_covers, check, check_postcard, from_json, peer};
+use super::{assert_covers, check, check_postcard, checker, from_json, lines_of, peer};
 use crate::Muster;
 use crate::config::Zone;
 use crate::delivery::gaps;
@@ -63,12 +63,12 @@ where
     check(section, heads, |head| requests::encode(head, b"p").into(), decode);
 }
 
-/// The heads of calls. The line of the retired service 6 remains a valid head.
+/// The heads of calls. The lines of the retired services 6 and 13 remain valid heads.
 #[test]
 fn calls() {
     use Service::*;
     let services = [Members, Capabilities, Flood, Gaps, Status, Presence];
-    let later = [Groups, Requests, Ballot, TimedRequests];
+    let later = [Groups, Ballot, TimedRequests];
     let mut sampled = [&services[..], &later].concat();
     sampled.sort_by_key(|service| *service as u8);
     assert_eq!((0..=u8::MAX).filter_map(Service::of).collect::<Vec<_>>(), sampled);
@@ -76,8 +76,8 @@ fn calls() {
     let mut calls = services.map(request).to_vec();
     let reasons = [Declined::Busy, Declined::Unknown, Declined::Malformed];
     calls.extend(reasons.map(|why| CallMessage::Declined { call: 300, why }));
-    calls.push(CallMessage::Request { call: 300, service: 6 });
-    calls.extend(later.map(request));
+    let retired = |service| CallMessage::Request { call: 300, service };
+    calls.extend([retired(6), request(Groups), retired(13), request(Ballot), request(TimedRequests)]);
     assert_covers::<Declined>(&calls, &[]);
     check_frames("call", Lane::Control, &calls.into_iter().map(Incoming::Call).collect::<Vec<_>>());
 }
@@ -99,18 +99,17 @@ fn capabilities() {
     check("capability", &names, alone, |bytes| Capabilities::decode(bytes).names().next().unwrap());
 }
 
-/// The answer to a request for capabilities.
+/// The answer to a request for capabilities. The first two lines are incomplete answers of outdated peers.
 #[test]
 fn introductions() {
     let capabilities = Capabilities::decode(&[0, 0, 0, 0x10]);
     let samples = [
-        (None, None),
-        (Zone::new("eu-1").ok(), None),
-        (None, Some(gaps::LeftOut::Never)),
-        (Zone::new("eu-1").ok(), Some(gaps::LeftOut::Ago(std::time::Duration::new(300, 2)))),
+        (None, gaps::LeftOut::Never),
+        (Zone::new("eu-1").ok(), gaps::LeftOut::Ago(std::time::Duration::new(300, 2))),
     ];
     let samples = samples.map(|(zone, left_out)| Introduction { capabilities, zone, left_out });
-    check("introduction", &samples, |it| it.encode().into(), Introduction::decode);
+    let golden: String = lines_of("introduction").skip(2).collect();
+    checker::check(&golden, &samples, |it| it.encode().into(), |bytes| Introduction::decode(bytes).unwrap());
 }
 
 /// The body of a request for capabilities.
@@ -165,10 +164,8 @@ fn a_page_of_groups() {
 
 #[test]
 fn requests_and_replies() {
-    let to_node = Address { handler: "h".into(), group: None };
     let to_group = Address { handler: "h".into(), group: Some("g".into()) };
-    let timed = Timed { address: to_group.clone(), timeout: std::time::Duration::new(2, 3) };
-    check_heads("request", &[to_node, to_group]);
+    let timed = Timed { address: to_group, timeout: std::time::Duration::new(2, 3) };
     check_heads("timed-request", &[timed]);
     check_postcard("requests-farewell", &[crate::requests::handlers::FAREWELL.to_owned()]);
     let statuses = [

@@ -17,7 +17,7 @@ const LOOPBACK_DIAL_MARGIN: Duration = Duration::from_millis(500);
 pub(super) struct FormerPeers {
     /// Until when the start waits for them.
     awaited_until: Option<Time>,
-    /// Until when they may dial. That is later on loopback, where release 0.1.5 dials no more often than elsewhere.
+    /// Until when they may dial. That can be later than the end of the wait.
     dial_by: Time,
 }
 

@@ -232,7 +232,7 @@ export type ErrorFrame = {
     error: string;
     retry: boolean;
     code?: string;
-    outcome?: Outcome;
+    outcome: Outcome;
 };
 export type ReplyFrame = {
     type: 'ok';

@@ -122,7 +122,7 @@
  *   | { type: 'removed', room: string | null }} RoomFrame
  */
 
-/** @typedef {{ type: 'error', key: string | null, error: string, retry: boolean, code?: string, outcome?: Outcome }} ErrorFrame */
+/** @typedef {{ type: 'error', key: string | null, error: string, retry: boolean, code?: string, outcome: Outcome }} ErrorFrame */
 /** @typedef {{ type: 'ok', key: string, data?: unknown } | ErrorFrame} ReplyFrame */
 /** @typedef {{ type: 'heartbeat', interval: number, expires_in?: number, closing?: boolean }} HeartbeatFrame */
 /** @typedef {HeartbeatFrame | { type: 'large', bytes: number } | ({ type: 'closing' } & Close)} ConnectionFrame */
@@ -300,8 +300,8 @@ class Client {
     const wasSilent = attempt.isSilent
     attempt.isSilent = attempt.silence() > attempt.limitMs(this.silentIntervals)
     if (!wasSilent || !attempt.isSilent) return
-    // A frame shows only once it is whole, and a 0.1.5 server does not announce a large one. The server sends a history's
-    // message again after the rejoin, and it then needs more time.
+    // A frame shows only once it is whole, and a server's own encoder may not announce a large one. The server sends a
+    // history's message again after the rejoin, and it then needs more time.
     if (this.state === 'connected') this.silentIntervals = Math.min(2 * this.silentIntervals, MAX_SILENT_INTERVALS)
     this.reconnect({ code: 1006, reason: 'the server is silent' })
   }
@@ -527,7 +527,6 @@ class Attempt {
     this.login.handleHeartbeat(heartbeat)
   }
 
-  /** A 0.1.5 server replies with an error, which does as well. */
   askForReply() {
     if (this.hasReply || this.pingKey) return
     this.pingKey = randomKey()
@@ -1180,11 +1179,11 @@ function unsent(key, error) {
 }
 
 /**
- * `willRetry` is for a request that is always safe to repeat. A 0.1.5 server sends no outcome.
+ * `willRetry` is for a request that is always safe to repeat.
  * @param {ErrorFrame} frame
  * @returns {Failure}
  */
-function failureOf({ error, code, retry, outcome = retry ? 'unknown' : 'refused' }) {
+function failureOf({ error, code, retry, outcome }) {
   return { message: error, code, outcome, willRetry: retry || outcome === 'unknown' }
 }
 

@@ -1,7 +1,6 @@
 //! Binary payloads, and the headers of stored messages.
 
 use super::*;
-use crate::support::released::start_as_released;
 
 const MARKER: &str = "application/octet-stream";
 
@@ -41,19 +40,4 @@ async fn a_history_returns_bytes_as_bytes_with_their_headers() {
     let batch = json!([{ "group": "g", "json": 1 }, { "group": "g", "json": 2, "headers": { "h": long } }]);
     assert_eq!(clients[0].call("POST /history/batch?name=x", batch.to_string()).await.0, 413);
     assert_eq!(stored(&clients[1]).await, expected);
-}
-
-#[tokio::test(start_paused = true)]
-async fn beside_an_old_node_only_messages_with_headers_are_refused() {
-    let (network, _nodes, clients) = three_nodes().await;
-    let old = start_as_released(&network, "old").await;
-    old.until_ready(WATCHDOG).await.unwrap();
-    let request = "/history?name=x&group=g";
-    assert_eq!(post_as(&clients[0], request, MARKER, "42").await.0, 200);
-    let batch = json!([{ "group": "g", "payload": { "base64": "/w==" }, "key": "k" }]);
-    assert_eq!(clients[0].call("POST /history/batch?name=x", batch.to_string()).await.0, 200);
-    let (status, error) = post_as(&clients[0], &format!("{request}&header=h:v"), MARKER, "-").await;
-    assert_eq!((status, &error["may_have_applied"]), (503, &json!(false)));
-    assert!(error["cause"].as_str().unwrap().contains("needs a newer release on old;"), "{error}");
-    assert_eq!(stored(&clients[1]).await, [json!(["42", null]), json!([{ "base64": "/w==" }, null])]);
 }

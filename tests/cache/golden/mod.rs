@@ -1,6 +1,6 @@
 //! Golden bytes of every `CacheError` and the session token. `src/tests/golden` checks the messages in this folder.
 //!
-//! Nodes of release 0.1.5 use the encodings in `golden/` and share a cluster with this one, so a line never
+//! Nodes of release 0.2.0 use the encodings in `golden/` and share a cluster with this one, so a line never
 //! changes; a new message adds one. Each sample must encode to its line and decode from it. Fields of one type
 //! hold different values, so that swapping two of them is noticed.
 

@@ -4,8 +4,6 @@ use bytes::Bytes;
 use muster_router::MAX_HEADERS_LEN;
 
 use super::*;
-use crate::support::released::start_as_released;
-use crate::support::{node_id, start};
 
 fn from(sender: &'static str, payload: &'static str) -> NewMessage {
     NewMessage::new(payload).header("sender", sender)
@@ -106,47 +104,4 @@ async fn headers_count_towards_pages_and_buffers() {
     let before = calls(&b);
     receive(&mut behind, 200).await;
     assert!(calls(&b) > before, "a window of 1 MiB has held 1.6 MB");
-}
-
-fn assert_names_the_old_node(error: &HistoryError) {
-    let HistoryError::Cache(CacheError::NeedsUpgrade { nodes, .. }) = error else { panic!("{error}") };
-    assert_eq!((&nodes[..], error.applied()), (&[node_id("old")][..], Applied::No));
-}
-
-// Catches: storing headers beside a node that would not serve them; failing the other calls of the same append.
-#[tokio::test(start_paused = true)]
-async fn headers_are_refused_while_a_node_of_the_last_release_is_a_member() {
-    let (network, _nodes, [a, ..]) = open("h").await;
-    a.publish("g", from("ada", "0")).await.unwrap();
-    let old = start_as_released(&network, "old").await;
-    old.until_ready(WATCHDOG).await.unwrap();
-    let results = join_all(["1".into(), from("ada", "-"), "2".into()].map(|it| a.publish("g", it))).await;
-    assert_names_the_old_node(results[1].as_ref().unwrap_err());
-    old.shutdown().await;
-    let _upgraded = start(&network, "old").await;
-    sleep(5 * SECOND).await;
-    a.publish("g", from("ada", "3")).await.unwrap();
-    assert_eq!(texts(&stored(&a, "g").await), ["0/ada", "1", "2", "3/ada"]);
-}
-
-// Catches: sending a command that its receiver cannot decode, which costs it the messages behind that one.
-#[tokio::test(start_paused = true)]
-async fn an_append_that_has_begun_sends_no_headers_to_an_old_primary() {
-    let network = Network::new();
-    let [node] = cluster(&network, ["a"]).await;
-    let old = start_as_released(&network, "old").await;
-    let histories = [node.history("h").await.unwrap(), old.history("h").await.unwrap()];
-    let a = &histories[0];
-    a.until_ready(WATCHDOG).await.unwrap();
-    network.cut("a", "old");
-    eventually("the link is down", || node.summary().capabilities.is_empty()).await;
-    let to_group = async |group: usize| a.publish(group.to_string(), from("ada", "0")).await;
-    let heal = sleep(SECOND / 10).map(|()| network.heal_all());
-    let (results, ()) = tokio::join!(join_all((0..16).map(to_group)), heal);
-    let errors: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
-    assert!(!errors.is_empty());
-    errors.into_iter().for_each(assert_names_the_old_node);
-    for (group, result) in results.iter().enumerate() {
-        assert_eq!(stored(a, &group.to_string()).await.len(), usize::from(result.is_ok()));
-    }
 }

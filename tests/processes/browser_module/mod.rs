@@ -1,6 +1,6 @@
-//! Runs the browser module of 0.1.5 in Chromium, against the working tree's server of the rooms guide.
+//! Runs the browser module of 0.2.0 in Chromium, against the working tree's server of the rooms guide.
 //!
-//! A page that was loaded before a rollout keeps its module. So `muster-0.1.5.js` never changes, and `.ci/run api`
+//! A page that was loaded before a rollout keeps its module. So `muster-0.2.0.js` never changes, and `.ci/run api`
 //! compares it with the released file. If this test fails, change the server.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a panic in a helper fails the test")]
 
@@ -29,7 +29,7 @@ impl Page {
         let session = browser.open(&format!("http://{address}/serving")).await;
         browser.until(&session, "document.readyState === 'complete'").await;
         let mut page = Self { browser, session };
-        let file = format!("new Blob([{}], {{ type: 'text/javascript' }})", json!(read("muster-0.1.5.js")));
+        let file = format!("new Blob([{}], {{ type: 'text/javascript' }})", json!(read("muster-0.2.0.js")));
         page.run(&format!("window.muster = await import(URL.createObjectURL({file}))")).await;
         page.browser.eval(&page.session, &read("page.js")).await;
         page

@@ -19,7 +19,10 @@ function enter(name) {
   let network = Promise.resolve()
 
   user.chat = muster.connect(() => network.then(() => `/socket/${name}`), {
-    onState: (state, close) => user.states.push(close ? `${state} ${close.code}` : state),
+    // Each failed attempt repeats 'reconnecting'.
+    onState(state, close) {
+      if (!user.states.at(-1)?.startsWith(state)) user.states.push(close ? `${state} ${close.code}` : state)
+    },
     onUnhandled: frame => user.unhandled.push(frame),
   })
   user.join = () => {

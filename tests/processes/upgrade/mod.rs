@@ -1,4 +1,4 @@
-//! A rolling upgrade of three processes over TCP, from 0.1.5 to the working tree, under load.
+//! A rolling upgrade of three processes over TCP, from 0.2.0 to the working tree, under load.
 //!
 //! Each node in turn is drained, stopped and replaced, while the others broadcast and write to a `Sync` and a
 //! `Strong` cache. A broadcast is due to a member if it began after the member had joined and was confirmed before
@@ -14,7 +14,7 @@
 //! | zones, removals | [`zones`], [`removals`] | [`zone_checks`], [`removal_checks`] |
 //!
 //! `.ci/released` builds the old node from the repository's history, so the nodes' files use only the API and the
-//! dependencies of 0.1.5. [`refusals`] tests the releases from which there is no upgrade, and [`headers`] a rollback.
+//! dependencies of 0.2.0. [`refusals`] tests the release before it, from which there is no upgrade.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
 
@@ -22,7 +22,6 @@ mod actor_checks;
 mod actors;
 mod addition_checks;
 mod additions;
-mod headers;
 mod node;
 mod observer;
 mod owners;

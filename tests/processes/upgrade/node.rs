@@ -1,5 +1,5 @@
-//! The node of the upgrade and refusal tests. This file is compiled against 0.1.0, 0.1.4, 0.1.5 and the current
-//! library, so it uses only the API and the dependencies of 0.1.0.
+//! The node of the upgrade and refusal tests. This file is compiled against 0.1.5, 0.2.0 and the current
+//! library, so it uses only the API and the dependencies of 0.1.5.
 //!
 //! The node reads one command per line and answers each with one line that starts with `= `. It exits at the end of
 //! its input. From `load` on, it broadcasts and writes to two caches in the background.
@@ -242,13 +242,3 @@ async fn write(label: String, caches: [KeyValue<String, String>; 2], progress: A
         sleep(PACE).await;
     }
 }
-
-/// Stands in for the option `zone` in 0.1.0.
-#[allow(dead_code, reason = "the builder's own method takes precedence")]
-trait WithoutZones: Sized {
-    fn zone(self, _label: &str) -> Self {
-        self
-    }
-}
-
-impl WithoutZones for muster_router::MusterBuilder {}

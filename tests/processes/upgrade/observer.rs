@@ -1,5 +1,5 @@
 //! The node of the refusal tests: a [`node`](super::node) that also tells its log and the errors of its calls. This
-//! file is compiled against 0.1.0 and 0.1.4 too, so it uses only the API and the dependencies of 0.1.0.
+//! file is compiled against 0.1.5 too, so it uses only the API and the dependencies of that release.
 
 #![allow(clippy::unwrap_used, reason = "a test process")]
 
@@ -35,7 +35,7 @@ fn describe(result: Result<impl Debug, impl ToString>) -> String {
     result.map_or_else(|error| error.to_string(), |value| format!("ok: {value:?}"))
 }
 
-/// Records warnings and errors in [`LOG`]. 0.1.0 does not depend on a crate that formats logs.
+/// Records warnings and errors in [`LOG`].
 struct Warnings;
 
 impl Subscriber for Warnings {

@@ -1,5 +1,5 @@
 //! A cluster under load meets a node that is too old or too new for it. `.ci/run upgrade` runs these tests against
-//! real nodes of 0.1.0, which has no capabilities, and of 0.1.4, which lacks the fewest.
+//! real nodes of 0.1.5, which lacks one capability.
 
 use std::process::Command;
 
@@ -8,7 +8,7 @@ use super::{AS_NODE, Cluster, NAMES, current, released, start_load, wait_until};
 use crate::run_permit::RunPermit;
 
 const NEWCOMER: &str = "d";
-/// The common part of the older releases' errors. They cannot know a better text.
+/// The common part of the older release's errors. It cannot know a better text.
 const MISMATCH: &str = "protocol version";
 
 /// Runs as the current node when a test below starts this binary again.
@@ -59,7 +59,7 @@ fn check_meeting(mut member: Command, mut newcomer: Command, meet: impl FnOnce(&
 }
 
 fn outdated(name: &str) -> String {
-    format!("node {name} is older than 0.1.5; upgrade the cluster to 0.1.5 first")
+    format!("node {name} is older than 0.2.0; upgrade the cluster to 0.2.0 first")
 }
 
 /// Waits until `name` has logged `text`, and returns its log.
@@ -85,14 +85,14 @@ fn a_new_node_stays_out_of_an_old_cluster() {
             // The old node logs a refusal once for its own dials, and once for the newcomer's.
             assert!(count(&log_with(cluster, name, MISMATCH), MISMATCH) <= 2);
         }
-        let log = log_with(cluster, NEWCOMER, "older than 0.1.5");
+        let log = log_with(cluster, NEWCOMER, "older than 0.2.0");
         assert_eq!(NAMES.map(|name| count(&log, &outdated(name))), [1; 3]);
         assert_eq!(log.len(), NAMES.len(), "the newcomer has logged something else");
 
         let newcomer = cluster.node(NEWCOMER);
         for command in ["serving", "started", "try-ready"] {
             let answer = newcomer.ask(command);
-            assert!(answer.contains("nodes a, b, c are older than 0.1.5"), "{command}: {answer}");
+            assert!(answer.contains("nodes a, b, c are older than 0.2.0"), "{command}: {answer}");
         }
         for command in ["try-get a-member/0", "try-put key"] {
             let answer = newcomer.ask(command);

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use muster_router::cache::{Applied, CacheError, KeyValue};
-use muster_router::history::{History, HistoryConfig, HistoryEvent, HistorySubscription, Start};
+use muster_router::history::{History, HistoryConfig, HistoryEvent, HistorySubscription, NewMessage, Start};
 use muster_router::presence::{Entry, EntryId, PresenceEvent, Tracked, Watcher};
 use muster_router::transport::tcp::DiscoveryOptions;
 use muster_router::{Capabilities, Delivered, Gap, Membership, Message, Muster, Subscriber, Subscription};
@@ -26,6 +26,8 @@ use tokio::time::{sleep, timeout};
 
 use super::node::{self, GROUPS, Node, PACE, WATCHDOG, retried, until_whole};
 
+/// The header in which each history message repeats its payload.
+const COPY: &str = "copy";
 /// The number of presence groups, of history groups and of counters. A round publishes to one of the groups.
 pub(crate) const ROOMS: u64 = 4;
 const HOUR: Duration = Duration::from_secs(3600);
@@ -234,7 +236,10 @@ impl Services {
         while let Ok(event) = timeout(Duration::ZERO, subscription.recv()).await {
             let event = event.unwrap();
             let payload = match &event {
-                HistoryEvent::Message(message) => str::from_utf8(message.payload()).unwrap(),
+                HistoryEvent::Message(message) => {
+                    assert_eq!(message.header(COPY), Some(message.payload()), "a header was lost");
+                    str::from_utf8(message.payload()).unwrap()
+                }
                 HistoryEvent::Reset(_) => "reset",
             };
             events.push(format!("{}:{payload}", event.position()));
@@ -263,7 +268,10 @@ impl Load {
             }
             tracked = entries;
             let publish = async {
-                while let Err(error) = self.history.publish_once(room.to_string(), &key, key.clone()).await {
+                let message = NewMessage::new(key.clone()).header(COPY, key.clone());
+                while let Err(error) =
+                    self.history.publish_once(room.to_string(), &key, message.clone()).await
+                {
                     assert!(error.is_retryable(), "{error}");
                 }
             };

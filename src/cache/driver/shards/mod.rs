@@ -163,14 +163,9 @@ impl ShardState {
                 Output::Send { to, lane, message } => {
                     // A message to a peer that is down would be lost anyway.
                     let Some(link) = self.links.get(to) else { return };
-                    if let Err(error) = link.check_known(to, message) {
-                        refused
-                            .extend(message.forwarded_request().map(|request| (to.clone(), request, error)));
-                        return;
-                    }
                     if link.is_full() {
                         if let Some(request) = message.forwarded_request() {
-                            refused.push((to.clone(), request, CacheError::Busy));
+                            refused.push((to.clone(), request));
                             return;
                         }
                         if matches!(message, Message::Uses(_)) {
@@ -204,8 +199,8 @@ impl ShardState {
             }
         });
         if !refused.is_empty() {
-            for (to, request, error) in refused {
-                self.node.not_sent(&to, request, error, driver.now());
+            for (to, request) in refused {
+                self.node.not_sent(&to, request, driver.now());
             }
             self.collect(hosted, driver, shard, effects);
         }

@@ -482,22 +482,15 @@ impl Calls {
         }
     }
 
-    /// Handles a `Forward` that the driver dropped with `error`.
-    pub(super) fn not_sent(
-        &mut self,
-        to: &Peer,
-        request: u64,
-        error: CacheError,
-        now: Duration,
-        shared: &mut Shared,
-    ) {
+    /// Handles a `Forward` that the driver dropped because the send queue was full.
+    pub(super) fn not_sent(&mut self, to: &Peer, request: u64, now: Duration, shared: &mut Shared) {
         let sent = |pending: &Pending| matches!(&pending.state, State::Sent { to: peer, .. } if peer == to);
         if self.pending.get(request).is_some_and(sent) {
             // An earlier attempt may have arrived, so `finish_reconciled` must preserve any doubt.
-            self.finish_reconciled(request, Err(error.clone()), shared);
+            self.finish_reconciled(request, Err(CacheError::Busy), shared);
         }
         // In a quorum read, count the owner as having responded with an error.
-        let result = Err(error);
+        let result = Err(CacheError::Busy);
         let response = ReadResponse { epoch: None, owners: Vec::new(), covers: None, end: None, result };
         self.handle_read_response(to, request, response, now, shared);
     }

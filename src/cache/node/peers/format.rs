@@ -1,11 +1,10 @@
 //! The marker of the data format, which ends the options in every `Hello` that this node sends.
 //!
-//! A shard of release 0.1.5 starts without the marker, and adopts it for good when it receives one. It refuses to do so
-//! while it shares the cache with a node that cannot read the format, and then takes the marker for a conflicting
-//! option.
+//! A shard that starts without the marker adopts it for good when it receives one. It refuses to do so while it shares
+//! the cache with a node that cannot read the format, and then takes the marker for a conflicting option.
 //!
 //! # Invariants
-//! * The marker is always sent, with its exact text. A 0.1.5 shard that has adopted it refuses a peer without it.
+//! * The marker is always sent, with its exact text, because 0.2.0 refuses a peer without it.
 //! * A peer starts to participate only with a `Hello` that has the marker.
 //! * A peer has refused the marker only if it answers twice without it. An answer does not name the `Hello` that it
 //!   answers, and the announcement of a drain looks like one.
@@ -17,7 +16,7 @@ use crate::types::Peer;
 /// The name and the value of the marker. Peers compare both, so the text is part of the protocol.
 const MARKER: (&str, &str) = ("data format", "2 (needs a release after 0.1.0)");
 /// The format of a peer that has refused the marker, as shown in the error.
-const REFUSED: &str = "1 (shared with a node that is older than 0.1.5)";
+const REFUSED: &str = "1 (shared with a node of an outdated release)";
 
 /// Adds the marker to a node's options.
 pub(crate) fn marked(mut terms: CacheTerms) -> CacheTerms {
@@ -83,7 +82,7 @@ mod tests {
         peers
     }
 
-    // Catches: refusing a 0.1.5 shard for its first greeting, or taking the announcement of a drain for an answer.
+    // Catches: refusing a shard for its first greeting, or taking the announcement of a drain for an answer.
     #[test]
     fn a_peer_participates_once_it_has_adopted_the_marker() {
         let mut peers = greeted_after([unmarked(false, false), unmarked(true, false), unmarked(true, true)]);
@@ -92,7 +91,7 @@ mod tests {
         assert!(update.up && update.mismatch.is_none(), "{update:?}");
     }
 
-    // Catches: sharing data with a 0.1.5 shard that keeps the first format, or greeting it without end.
+    // Catches: sharing data with a shard that keeps the first format, or greeting it without end.
     #[test]
     fn a_peer_that_answers_twice_without_the_marker_has_other_options() {
         let mut peers = greeted_after([unmarked(false, false), unmarked(true, false)]);

@@ -212,7 +212,7 @@ fn an_unsent_retry_does_not_resolve_an_in_doubt_write() {
                     node.calls.lose_peer(&peer("b"), now, &mut node.shared);
                     node.handle_timeout(now + SECOND / 10);
                 }
-                node.not_sent(&peer("b"), request, CacheError::Busy, now);
+                node.not_sent(&peer("b"), request, now);
             });
             let applied = net.answer(ticket).unwrap().unwrap_err().applied();
             assert_eq!(applied, if doubt { Applied::Unknown } else { Applied::No });

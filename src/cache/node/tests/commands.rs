@@ -57,7 +57,7 @@ fn a_resent_increment_returns_its_first_result() {
     assert_eq!(net.call("a", increment()), Some(Ok(Outcome::Written(2))));
 }
 
-// Catches: dropping the plain `Forward` that a 0.1.5 peer sends for a basic write.
+// Catches: dropping the plain `Forward` that a 0.2.0 peer sends for a basic write.
 #[test]
 fn a_basic_write_travels_as_a_forward() {
     let mut net = Net::of(1, &["a", "b"], &config().table(Table::DuplicateBag));

@@ -45,11 +45,9 @@ const LAST: u16 = 0;
 const WRITERS: u16 = 1;
 /// Above the rank of any size.
 const OLDER: u16 = 1 << 10;
-/// On the wire, this is added to a rank that applies only to bare logs. No record has such a rank, so release 0.1.5
-/// evicts only expired logs for it.
+/// On the wire, this is added to a rank that applies only to bare logs. No record has such a rank.
 const BARE_ONLY: u16 = OLDER + OLDER / 2;
-/// On the wire, this rank asks the primary to evict empty heads. It is just below [`EXPIRED`], so release 0.1.5 selects
-/// no message for it.
+/// On the wire, this rank asks the primary to evict empty heads.
 const EMPTY_HEADS: u16 = REFUSE_KEYS - 1;
 /// On the wire, this rank asks the primary to refuse new keys.
 const REFUSE_KEYS: u16 = EXPIRED - 1;
@@ -137,9 +135,7 @@ impl WireRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Level {
     /// The records to evict, or `None` if all are held.
-    pub(crate) among_all: Option<Selection>,
-    /// The records to evict instead, while the bare logs exceed their share.
-    pub(crate) among_bare: Option<Selection>,
+    pub(crate) selection: Option<Selection>,
     pub(crate) refuses_keys: bool,
 }
 
@@ -298,13 +294,13 @@ impl Histogram {
         if needed == 0 {
             return None;
         }
-        let among_all = select(&self.all, needed.min(total), false);
         let bare: u64 = self.bare.iter().sum();
         let beyond_share = bare.saturating_sub(total - bare);
         let among_bare = select(&self.bare, needed.min(beyond_share), true);
         // Expired logs go first anyway.
         let among_bare = among_bare.filter(|selection| selection.rank < EMPTY_HEADS - BARE_ONLY);
-        Some(Level { among_all, among_bare, refuses_keys: needed > total || self.held_bytes > floor / 2 * 3 })
+        let selection = among_bare.or_else(|| select(&self.all, needed.min(total), false));
+        Some(Level { selection, refuses_keys: needed > total || self.held_bytes > floor / 2 * 3 })
     }
 }
 

@@ -45,8 +45,7 @@
 //! * **A read never replaces a head**, because it could then win against real appends. It is still a write
 //!   command, so it returns only committed messages, and a superseded primary cannot answer it.
 //! * **Keys are reused**, so a busy log leaves no trail of tombstones.
-//! * **Headers end a record and a page**, where release 0.1.5 does not look. It replicates them, and reads the rest
-//!   correctly. As a primary it leaves them out of its pages, and of the records that its merges write.
+//! * **Headers end a record and a page**, so the layouts that were stored without them stay valid.
 
 mod append;
 mod archive;
@@ -87,7 +86,7 @@ use crate::cache::term::{Record, ScratchBuffer, Term, TermError, write_postcard}
 use crate::cache::version::Epoch;
 #[cfg(feature = "history")]
 use crate::cache::version::Version;
-use crate::types::{NodeId, VecMap};
+use crate::types::VecMap;
 
 use append::Tail;
 pub(crate) use edit::Edits;
@@ -165,12 +164,12 @@ pub(crate) enum Action {
         from: u64,
         limit: u64,
     },
-    /// An append in which some message has headers. Release 0.1.5 cannot decode it.
+    /// An append in which some message has headers.
     AppendWithHeaders(Box<(Append, HeaderTable)>),
 }
 
 impl Action {
-    /// Returns the action for `append`, in the encoding of 0.1.5 if no message has headers.
+    /// Returns the action for `append`, which is the plain variant if no message has headers.
     pub(crate) fn append(append: Append, headers: HeaderTable) -> Self {
         if headers.is_empty() {
             Self::Append(append)
@@ -506,15 +505,6 @@ impl LogCommand {
 
     pub(crate) fn is_edit(&self) -> bool {
         matches!(self.action, Action::Edit(..))
-    }
-
-    pub(crate) fn has_headers(&self) -> bool {
-        matches!(self.action, Action::AppendWithHeaders(_))
-    }
-
-    /// Returns the error for a command with headers, which `nodes` are too old to store.
-    pub(crate) fn needs_upgrade(nodes: Vec<NodeId>) -> CacheError {
-        CacheError::NeedsUpgrade { feature: "a stored message with headers".to_owned(), nodes }
     }
 
     /// Decodes the result of a command.

@@ -140,50 +140,6 @@ fn broadcasts_with_and_without_headers_share_a_batch() {
     assert_eq!(out.take_sent(), [sent("b", &[1], "1"), sent("b", &[2, 3, 4], "234")]);
 }
 
-// A 0.1.5 origin sends a broadcast with headers alone until it has the capabilities of all its peers.
-#[test]
-fn a_router_forwards_lone_annotated_and_plain_frames_in_order() {
-    let (mut out, mut world) = (RecordingWire::default(), routed_by("b"));
-    let mut origin = relay(&mut out);
-    ["1", "2", "3"].iter().for_each(|it| start(&mut origin, with_header(it), &world, &mut out));
-    origin.release(&mut out);
-    ["4", "5"].iter().for_each(|it| start(&mut origin, request(it), &world, &mut out));
-    origin.release(&mut out);
-    let frames = std::mem::take(&mut out.0);
-    let mut router = Relay::new(peer("b"), &Settings::from(&Config::default()));
-    ["a", "c"].iter().for_each(|name| router.handle_peer_up(&peer(name), &mut out));
-    world.holders = vec![peer("c")].into();
-    for (_, message, body) in frames {
-        router.receive_frame(&peer("a"), message, body, &world, &mut out, Time::ZERO);
-    }
-    assert_eq!(out.take_sent(), [sent("c", &[1], "1"), sent("c", &[2, 3], "23"), sent("c", &[4, 5], "45")]);
-    router.handle_progress(&peer("c"), Progress { hop: 3, routed: Vec::new() }, &mut out);
-    assert_eq!(router.serving(), 0);
-}
-
-// A 0.1.5 router queues an annotated batch until it has the holder's capabilities, and sends no interim result. It
-// leaves the holder to the origin if the link fails first.
-#[test]
-fn an_annotated_batch_that_the_router_has_queued_stays_open_and_is_resent() {
-    let (mut out, world) = (RecordingWire::default(), routed_by("b"));
-    let mut relay = relay(&mut out);
-    ["1", "2", "3"].iter().for_each(|it| start(&mut relay, with_header(it), &world, &mut out));
-    relay.release(&mut out);
-    out.take_sent();
-    relay.handle_progress(&peer("b"), Progress { hop: 2, routed: vec![forwarded(1)] }, &mut out);
-    relay.handle_timeout(&mut out, Time::from_secs(1));
-    assert_eq!((relay.open(), out.take_sent()), (2, vec![]));
-    let outcome = RoutedOutcome::Targeted { nodes: 2, turns: Vec::new(), failed: vec![peer("c")] };
-    relay.handle_progress(
-        &peer("b"),
-        Progress { hop: 2, routed: vec![Routed { seq: 2, outcome }] },
-        &mut out,
-    );
-    assert_eq!(out.take_sent(), [sent("c", &[2, 3], "23")]);
-    relay.handle_progress(&peer("c"), Progress { hop: 1, routed: Vec::new() }, &mut out);
-    assert_eq!((relay.open(), relay.drops().given_up), (0, 0));
-}
-
 #[test]
 fn at_most_once_broadcasts_are_batched_per_link_and_not_retained() {
     let (mut out, world) = (RecordingWire::default(), routed_by("a"));

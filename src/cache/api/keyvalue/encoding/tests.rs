@@ -272,7 +272,7 @@ fn recursion_that_consumes_no_input_is_an_error() {
     stored(&Endless(Some(Box::new(Endless(None)))));
 }
 
-// Catches: one budget for wrappers and containers, which would refuse an actor's state that release 0.1.2 read.
+// Catches: one budget for wrappers and containers, which would refuse a stored state of an actor.
 #[test]
 fn wrappers_do_not_count_towards_the_depth_of_containers() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]

@@ -176,7 +176,7 @@ fn the_results_of_merges_and_edits() {
     check_result("log-edited-page", page(Some((edits(), Trailer(None)))));
 }
 
-/// Both layouts begin with the bytes of those without headers, which is all that release 0.1.5 reads.
+/// Both layouts begin with the bytes of those without headers.
 #[test]
 fn a_record_and_a_page_with_headers() {
     let provenance = Provenance { headers: Trailer(Some(headers())), ..provenance() };
