@@ -471,7 +471,10 @@ impl Membership {
             self.replacements.handle_members(&self.participants, live, &self.stable, is_owner, ctx.now);
         }
         self.waivers.handle_members(&self.stable, live);
-        if !self.stable.has_majority() && !settings.config.needs_majority() {
+        // A node counts for a waiver as soon as it is in the view, but is asked whom it misses only after its `Hello`.
+        // A waiver in between would last, even if that node reaches the absent peers.
+        let has_asked_all = !self.scope_side.disputed || self.peers.is_complete();
+        if !self.stable.has_majority() && !settings.config.needs_majority() && has_asked_all {
             let all_live = |known: &Config| known.owners.iter().all(|owner| live.contains(owner));
             let has_continued = ctx.replicas.iter().all(|replica| replica.config().is_some_and(all_live));
             let overdue = self.overdue(ctx.now, settings);

@@ -492,6 +492,13 @@ fn a_record_from_before_the_split_does_not_replace_the_write_of_an_empty_side() 
     assert_eq!(outcome.err().map(|violation| violation.to_string()), None);
 }
 
+// Catches: a minority that counts a restarted node for its loss policy, before it knows whom that node reaches.
+#[test]
+fn a_minority_that_meets_a_restarted_node_first_does_not_replace_the_writes_of_its_side() {
+    let outcome = crate::majorities::run_restart(200_000_000_000_007_093, Rules::all());
+    assert_eq!(outcome.err().map(|violation| violation.to_string()), None);
+}
+
 // Catches: an attempt that outlives its call, because its lifetime counts the lag of the link twice.
 #[test]
 fn a_write_that_a_lagging_primary_has_refused_is_repeated_in_time_after_a_split() {
@@ -508,5 +515,10 @@ fn three_of_five_continue_if_one_has_restarted_before_the_split_was_noticed() {
 
 #[test]
 fn the_majority_misses_only_writes_from_before_a_reported_loss_with_two_nodes_cut_off() {
+    // In the ranges of seeds that require a majority, the search for such a plan would not end.
+    if number("SIM_SEED").is_some_and(|first| majority_of(first, false) != Some(false)) {
+        println!("no run: the seeds from SIM_SEED on require a majority");
+        return;
+    }
     sweep(sized(1, 70), Plan::may_lose_owners);
 }
