@@ -40,6 +40,8 @@ const STRONG: (u64, usize) = sized((4, 1200), (100, 2200));
 const WINDOWS: (u64, usize) = sized((8, 30), (800, 100));
 const SYNC: (u64, usize) = sized((2, 600), (20, 2000));
 const SURVIVE: (u64, usize) = sized((1, 6), (6, 20));
+/// The number of seeds up to which a shorter sweep from `MUSTER_LINEAR_FROM` continues for the sake of coverage.
+const MAX_SEEDS_FOR_COVERAGE: u64 = 64;
 
 fn command(name: &str, seed: u64) -> String {
     let profile = profile();
@@ -60,19 +62,29 @@ fn seeds(count: u64) -> Vec<u64> {
 
 /// Runs the seeds and asserts that `judge` accepts every history. Returns their counts and the number of
 /// operations.
+///
+/// A sweep must also satisfy `is_covered`. A few arbitrary seeds can miss a kind of fault, so a sweep from
+/// `MUSTER_LINEAR_FROM` adds seeds until it does. Every history of every seed is judged.
 fn check_histories(
     name: &str,
     what: &str,
     (runs, operations): (u64, usize),
     prepare: impl Fn(u64, usize) -> Run,
     judge: impl Fn(&[Call]) -> bool,
+    is_covered: impl Fn(&Counts) -> bool,
 ) -> (Counts, usize) {
     let began = Instant::now();
-    let seeds = seeds(runs);
-    let (first, last) = (seeds[0], seeds[seeds.len() - 1]);
-    println!("{what}: seeds {first} to {last}; replay one with {}", command(name, first));
+    let may_continue = number("MUSTER_LINEAR_FROM").is_some();
+    let seeds = seeds(if may_continue { runs.max(MAX_SEEDS_FOR_COVERAGE) } else { runs });
+    let first = seeds[0];
+    let mut last = first;
+    println!("{what}: seeds from {first}; replay one with {}", command(name, first));
     let (mut total, mut histories, mut count, mut violations) = (Counts::default(), 0, 0, Vec::new());
     for seed in seeds {
+        if seed >= first + runs && is_covered(&total) {
+            break;
+        }
+        last = seed;
         let report = execute(&prepare(seed, operations), &mut total);
         let failed = report.violation.iter().map(ToString::to_string).chain(report.dual_primaries.clone());
         violations.extend(failed.map(|what| format!("{}\n{what}", command(name, seed))));
@@ -83,12 +95,13 @@ fn check_histories(
         count += report.operations();
     }
     println!(
-        "{what}: {histories} histories, {count} operations, {} violations; {total:?}; {:.1?}",
+        "{what}: seeds to {last}, {histories} histories, {count} operations, {} violations; {total:?}; {:.1?}",
         violations.len(),
         began.elapsed()
     );
     assert!(violations.is_empty(), "{}", violations[..violations.len().min(10)].join("\n\n"));
     assert!(total.replicas_compared > 0, "no replica was compared");
+    assert!(!is_full_sweep() || is_covered(&total), "too few faults or changes of the group: {total:?}");
     (total, count)
 }
 
@@ -101,20 +114,22 @@ fn is_full_sweep() -> bool {
 fn strong_histories_are_linearizable_per_key() {
     let prepare = |seed, operations| strong(seed, operations, Rules::all());
     let name = "strong_histories_are_linearizable_per_key";
-    let (total, count) = check_histories(name, "strong", STRONG, prepare, is_linearizable);
+    let is_covered = |total: &Counts| {
+        let faults = [total.crashes, total.cuts, total.pauses, total.in_doubt];
+        let Counts { drains, joins, promotions, demotions, replacements, inherited, .. } = *total;
+        let changes = [drains, joins, promotions, demotions, replacements, inherited];
+        faults.iter().all(|seen| *seen > 0) && changes.iter().all(|seen| *seen as u64 > STRONG.0 / 10)
+    };
+    let (total, count) = check_histories(name, "strong", STRONG, prepare, is_linearizable, is_covered);
     if is_full_sweep() {
         let enough = cfg!(debug_assertions) || count >= 100_000;
         assert!(
             enough && total.acknowledged > count / 6 && total.read > count / 4,
             "too few operations succeeded"
         );
-        assert!(total.crashes > 0 && total.cuts > 0 && total.pauses > 0 && total.in_doubt > 0);
         let Counts { put_if_absent, compare_and_set, compare_and_delete, increment, mismatches, .. } = total;
         let atomic = [put_if_absent, compare_and_set, compare_and_delete, increment, mismatches];
         assert!(atomic.iter().all(|succeeded| *succeeded > count / 200), "too few atomic operations");
-        let Counts { drains, joins, promotions, demotions, replacements, inherited, .. } = total;
-        let changes = [drains, joins, promotions, demotions, replacements, inherited];
-        assert!(changes.iter().all(|seen| *seen as u64 > STRONG.0 / 10), "too few changes of the group");
     }
 }
 
@@ -122,10 +137,10 @@ fn strong_histories_are_linearizable_per_key() {
 fn strong_recovers_from_crashes_during_a_change_of_the_voters() {
     let prepare = |seed, operations| window(seed, operations, Rules::all());
     let name = "strong_recovers_from_crashes_during_a_change_of_the_voters";
-    let (total, count) = check_histories(name, "windows", WINDOWS, prepare, is_linearizable);
+    let is_covered = |total: &Counts| total.new_groups as u64 > WINDOWS.0 / 8;
+    let (total, count) = check_histories(name, "windows", WINDOWS, prepare, is_linearizable, is_covered);
     if is_full_sweep() {
         assert!(total.acknowledged > count / 6 && total.read > count / 4, "too few operations succeeded");
-        assert!(total.new_groups as u64 > WINDOWS.0 / 8, "too few crashes stopped the group");
     }
 }
 
@@ -176,9 +191,11 @@ fn a_quorum_read_sees_every_sync_write_that_was_acknowledged_before_it_began() {
          sees it or a later one; reads that overlap a write may see either value, in any order"
     );
     let name = "a_quorum_read_sees_every_sync_write_that_was_acknowledged_before_it_began";
-    let (total, count) = check_histories(name, "sync and quorum", SYNC, prepare, has_no_stale_read);
+    let is_covered = |total: &Counts| total.crashes > 0;
+    let (total, count) =
+        check_histories(name, "sync and quorum", SYNC, prepare, has_no_stale_read, is_covered);
     if is_full_sweep() {
-        assert!(total.acknowledged > count / 6 && total.read > count / 4 && total.crashes > 0);
+        assert!(total.acknowledged > count / 6 && total.read > count / 4);
     }
 }
 
@@ -210,6 +227,14 @@ fn strong_writes_survive_replicas_minus_1_crashes_at_a_time_with_re_replication_
         // More nodes must crash than a partition has replicas, so that survival depends on re-replication.
         assert!(fewest > replicas, "too few distinct nodes crashed");
     }
+}
+
+// Catches: a schedule that crashes the same two nodes in every round
+#[test]
+fn the_rounds_of_crashes_cover_more_nodes_than_a_partition_has_replicas() {
+    let survival = survive(1_799_455_622, 4, 2, 6, Rules::all());
+    assert!(survival.lost.is_empty(), "{:#?}", survival.lost);
+    assert!(survival.crashes_by_node.len() > 2, "{:?}", survival.crashes_by_node);
 }
 
 #[test]

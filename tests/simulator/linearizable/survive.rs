@@ -2,7 +2,7 @@
 //!
 //! Each round crashes `replicas - 1` owners of a partition at once, directly after a write was acknowledged
 //! and while other writes may be in flight, and then reads every key. The next round begins when all
-//! partitions are fully replicated again.
+//! partitions are fully replicated again. As long as some owner has never crashed, each round includes such a node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -122,6 +122,27 @@ impl Scenario {
         }
     }
 
+    /// Draws a key whose writes are awaited, and `crashes` of its owners. If possible, one of them has never crashed.
+    fn draw_victims(&mut self, crashes: usize) -> (i64, Vec<usize>) {
+        let mut choices = Vec::new();
+        for key in 0..KEYS - IN_FLIGHT_KEYS {
+            let owners = self.cluster.owners(self.config.partition_of(&key.into()));
+            // Spare one owner, which is rarely the primary.
+            for spared in 0..2 * owners.len() {
+                let mut victims = owners.clone();
+                victims.remove(spared.min(owners.len() - 1));
+                victims.truncate(crashes);
+                choices.push((key, victims));
+            }
+        }
+        let crashed = &self.survival.crashes_by_node;
+        let has_new_victim = |victims: &[usize]| victims.iter().any(|at| !crashed.contains_key(at));
+        if choices.iter().any(|(_, victims)| has_new_victim(victims)) {
+            choices.retain(|(_, victims)| has_new_victim(victims));
+        }
+        choices.swap_remove(self.random.below(choices.len()))
+    }
+
     fn round(&mut self, crashes: usize) {
         for key in 0..KEYS - IN_FLIGHT_KEYS {
             self.write(key);
@@ -131,14 +152,9 @@ impl Scenario {
             self.begin(key, operation);
         }
         // This write is the last one acknowledged before owners of its key crash.
-        let last = self.random.below((KEYS - IN_FLIGHT_KEYS) as usize) as i64;
+        let (last, victims) = self.draw_victims(crashes);
         self.write(last);
-        let mut dying = self.cluster.owners(self.config.partition_of(&last.into()));
-        // Spare one owner, which is rarely the primary.
-        let spared = self.random.below(dying.len() * 2).min(dying.len() - 1);
-        dying.remove(spared);
-        dying.truncate(crashes);
-        for at in dying {
+        for at in victims {
             self.cluster.crash(at).unwrap();
             self.survival.crashes += 1;
             *self.survival.crashes_by_node.entry(at).or_default() += 1;
