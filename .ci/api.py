@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Fails if today's API lacks a part of the released one that `breaks.toml` does not list, or if the docs have a warning.
+"""Fails if today's API lacks a part of the released one that `breaks.toml` does not list, or if rustdoc warns.
 
 Usage: api.py RELEASED_DIR CURRENT_DIR TARGET_DIR
 
@@ -17,6 +17,10 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from typing import Any
+
+# An object in rustdoc's JSON.
+Json = dict[str, Any]
 
 # Keys of rustdoc's JSON that hold item ids or say nothing about compatibility.
 IGNORED = {"id", "impls", "implementations", "items", "provided_trait_methods", "has_body", "is_synthetic"}
@@ -24,7 +28,7 @@ IGNORED = {"id", "impls", "implementations", "items", "provided_trait_methods", 
 UNSTABLE = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
 
 
-def rustdoc(package: Path, target: Path, lints: str) -> dict:
+def rustdoc(package: Path, target: Path, lints: str) -> Json:
     command = ["cargo", "rustdoc", "--quiet", "--lib", "--all-features", "--target-dir", str(target), "--"]
     command += ["-Zunstable-options", "--output-format=json", lints]
     output = target / "doc" / "muster_router.json"
@@ -33,24 +37,26 @@ def rustdoc(package: Path, target: Path, lints: str) -> dict:
     (target / "doc" / "muster_router" / "index.html").unlink(missing_ok=True)
     # Limited to this crate, so that dependencies are not built as if by a nightly compiler.
     subprocess.run(command, cwd=package, check=True, env={**os.environ, "RUSTC_BOOTSTRAP": "muster_router"})
-    return json.loads(output.read_text())
+    crate: Json = json.loads(output.read_text())
+    return crate
 
 
 class Listing:
-    def __init__(self, crate: dict) -> None:
+    def __init__(self, crate: Json) -> None:
         self.crate = crate
         self.lines: set[str] = set()
         self.shown: set[int] = set()
-        self.impls: list[tuple[dict, str]] = []
-        self.visit(self.item(crate["root"]), "muster_router")
+        self.impls: list[tuple[Json, str]] = []
+        self.visit(crate["index"][str(crate["root"])], "muster_router")
         # Last, because an impl counts only if the docs show all of its types.
         for block, path in self.impls:
             self.visit_impl(block, path)
 
-    def item(self, number: int | None) -> dict | None:
-        return self.crate["index"].get(str(number))
+    def item(self, number: int | None) -> Json | None:
+        index: dict[str, Json] = self.crate["index"]
+        return index.get(str(number))
 
-    def items(self, numbers: list) -> list[dict]:
+    def items(self, numbers: list[int | None]) -> list[Json]:
         return [item for item in map(self.item, numbers) if item]
 
     def text(self, value: object) -> str:
@@ -80,7 +86,7 @@ class Listing:
                 return False
         return all(map(self.is_shown, value.values()))
 
-    def visit(self, item: dict, path: str) -> None:
+    def visit(self, item: Json, path: str) -> None:
         self.shown.add(item["id"])
         ((kind, inner),) = item["inner"].items()
         if kind == "module":
@@ -99,7 +105,7 @@ class Listing:
                 inner = {**inner, "header": {**inner["header"], "is_const": False}}
             self.lines.add(f"{kind} {path} {self.text(inner)}")
 
-    def visit_module(self, module: dict, path: str) -> None:
+    def visit_module(self, module: Json, path: str) -> None:
         for item in self.items(module["items"]):
             use = item["inner"].get("use")
             target = self.item(use["id"]) if use else item
@@ -110,8 +116,8 @@ class Listing:
             elif target["name"]:
                 self.visit(target, f"{path}::{use['name'] if use else target['name']}")
 
-    def visit_type(self, item: dict, kind: str, inner: dict, path: str) -> None:
-        shape = inner.get("kind")
+    def visit_type(self, item: Json, kind: str, inner: Json, path: str) -> None:
+        shape = inner.get("kind", {})
         if kind == "enum":
             form, numbers, private = "", inner["variants"], inner["has_stripped_variants"]
         elif isinstance(shape, str):
@@ -129,7 +135,7 @@ class Listing:
         for block in self.items(inner.get("impls", [])):
             self.impls.append((block["inner"]["impl"], path))
 
-    def visit_trait(self, trait: dict, path: str) -> None:
+    def visit_trait(self, trait: Json, path: str) -> None:
         members = self.items(trait["items"])
         required = sorted(m["name"] for m in members if not m["inner"].get("function", {}).get("has_body"))
         self.lines.add(f"trait {path} {self.text(trait)} requires {required}")
@@ -138,7 +144,7 @@ class Listing:
         for block in self.items(trait["implementations"]):
             self.impls.append((block["inner"]["impl"], path))
 
-    def visit_impl(self, block: dict, path: str) -> None:
+    def visit_impl(self, block: Json, path: str) -> None:
         trait = block["trait"]
         if block["blanket_impl"] or block["is_negative"] or (trait and trait["path"].split("::")[-1] in UNSTABLE):
             return
@@ -179,6 +185,13 @@ def covers(item: str, line: str) -> bool:
     return subject == item or subject.startswith(f"{item}::")
 
 
+def read_breaks(package: Path) -> tuple[dict[str, object], dict[str, object]]:
+    """Returns the intended breaks of items and features, and those of Rust blocks, which `blocks.py` checks."""
+    breaks = tomllib.loads((package / ".ci" / "breaks.toml").read_text(encoding="utf-8"))
+    blocks = breaks.pop("blocks", {})
+    return breaks, blocks
+
+
 def upgrade_section(changelog: str) -> str:
     """Returns the upgrade section of the newest release, or nothing."""
     newest = "".join(re.split(r"^## ", changelog, flags=re.MULTILINE)[1:2])
@@ -202,7 +215,7 @@ def errors(lost: list[str], breaks: dict[str, object], changelog: str) -> list[s
 
 def main() -> int:
     released_dir, current_dir, target = (Path(argument).resolve() for argument in sys.argv[1:])
-    breaks = tomllib.loads((current_dir / ".ci" / "breaks.toml").read_text(encoding="utf-8"))
+    breaks, _ = read_breaks(current_dir)
     changelog = (current_dir / "CHANGELOG.md").read_text(encoding="utf-8")
     released = listing(with_private_modules(released_dir, target / "api-baseline"), target, "--cap-lints=allow")
     current = listing(current_dir, target, "--deny=warnings")
@@ -212,7 +225,8 @@ def main() -> int:
     found = errors(lost, breaks, changelog)
     for error in found:
         print(f"error: {error}")
-    print(f"public API: {len(released) - len(lost)} of {len(released)} released lines kept, {len(current - released)} added")
+    kept = len(released) - len(lost)
+    print(f"public API: {kept} of {len(released)} released lines kept, {len(current - released)} added")
     return 1 if found else 0
 
 
