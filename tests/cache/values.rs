@@ -1,6 +1,6 @@
 //! The cache returns what was stored: key identity, typed values, own writes, and results of any size.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt::Debug;
 use std::time::Duration;
 
@@ -289,4 +289,38 @@ async fn a_key_that_cannot_be_read_back_works_and_a_listing_names_it() {
         assert!(error.contains(&format!("cannot list the key {}", to_term(&key).unwrap())), "{error}");
         assert_eq!(map.remove(&key).await, Ok(true));
     }
+}
+
+// Catches: equal keys whose hash tables differ in order, and which each get an entry.
+#[tokio::test(start_paused = true)]
+async fn equal_keys_with_hash_tables_share_one_entry() {
+    type Key = (HashSet<u8>, Vec<HashMap<String, HashSet<String>>>);
+    let key = || -> Key {
+        let names = || (0..20).map(|number| number.to_string());
+        ((0..20).collect(), vec![names().map(|name| (name, names().collect())).collect()])
+    };
+    let (_network, _nodes, all) = three_nodes(&config()).await;
+    let mut winners = 0;
+    for cache in all.iter().cycle().take(20) {
+        let locks: KeyValue<Key, u8> = cache.keyvalue("n").unwrap();
+        winners += usize::from(locks.put_if_absent(&key(), &1).await.unwrap());
+        assert_eq!(locks.keys().await, Ok(vec![key()]));
+    }
+    assert_eq!(winners, 1);
+    assert_eq!(to_term(&vec![2, 1]), Ok(Term::List(vec![2.into(), 1.into()])));
+}
+
+// Catches: the same for keys without a term, here because of an integer above `i64::MAX`.
+#[tokio::test(start_paused = true)]
+async fn a_packed_key_with_a_hash_table_of_several_items_is_rejected() {
+    type Key = (u64, HashSet<u8>, HashMap<u8, u8>);
+    let (_network, _nodes, all) = three_nodes(&config()).await;
+    let locks: KeyValue<Key, u8> = all[0].keyvalue("n").unwrap();
+    let key = |items, entries| (u64::MAX, (0..items).collect(), (0..entries).map(|key| (key, 0)).collect());
+    for key in [key(2, 1), key(1, 2)] {
+        let error = locks.put_if_absent(&key, &1).await.unwrap_err().to_string();
+        assert!(error.contains("use a `BTreeSet` or a `BTreeMap`"), "{error}");
+    }
+    assert_eq!(locks.put_if_absent(&key(1, 1), &1).await, Ok(true));
+    assert_eq!(locks.keys().await, Ok(vec![key(1, 1)]));
 }

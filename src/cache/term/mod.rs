@@ -35,7 +35,7 @@
 //! | bytes | bytes; serde treats `Vec<u8>` as a sequence, so it becomes a list |
 //! | `()`, unit struct, `None` | nil |
 //! | `Some(x)` | the term of `x`, wrapped if necessary (see below) |
-//! | sequence | list |
+//! | sequence | list; that of a `HashSet` is sorted |
 //! | tuple, tuple struct | tuple |
 //! | map | map; a duplicate key is an error |
 //! | struct | map keyed by field name; can also be read by position from a tuple or list |
@@ -80,7 +80,7 @@ pub(crate) use encoded::EncodedTerm;
 pub(in crate::cache) use encoded::{compare_encoded, encoded_field, encoded_from_field, split_byte_string};
 pub(in crate::cache) use iterative_drop::{Nested, drop_iteratively};
 pub(in crate::cache) use record::{Deadline, Marks};
-pub(in crate::cache) use ser::{to_compact_term, to_term_within};
+pub(in crate::cache) use ser::{is_hash_table, to_compact_term, to_term_within};
 
 /// The maximum nesting depth of lists, tuples and maps. A scalar has depth 0, and a [`Record`] counts as one
 /// level.

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::ser::{self, Serialize};
 
 use super::{MAX_TERM_DEPTH, Term, TermError, canonical, codec};
+use crate::types::sort::sort;
 
 /// The recursion limit for Rust values. It exceeds [`MAX_TERM_DEPTH`] because options and newtypes recurse
 /// without usually adding a level to the term.
@@ -67,6 +68,13 @@ fn convert<T: Serialize + ?Sized>(
     // The serializer's own limit is looser than `MAX_TERM_DEPTH`, and nested options can add levels.
     term.check_within(levels)?;
     Ok(term)
+}
+
+/// Returns `true` if `T` is a `HashSet` or a `HashMap`, or a reference to one. Equal ones differ in their order, and serde
+/// shows that only in the type that it passes to `collect_seq` or `collect_map`.
+pub(crate) fn is_hash_table<T>() -> bool {
+    let name = std::any::type_name::<T>().split('<').next().unwrap_or_default();
+    name.ends_with("::HashSet") || name.ends_with("::HashMap")
 }
 
 /// Returns the term of `Some(term)`. A term that could be confused with `None`, or with a wrapped `None`, is
@@ -236,6 +244,18 @@ impl<'a> ser::Serializer for Serializer<'a> {
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Items<'a>, TermError> {
         Ok(Items { tuple: false, ..self.items(None)? })
+    }
+
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<Term, TermError> {
+        let mut list = self.serialize_seq(None)?;
+        for item in items {
+            list.push(&item)?;
+        }
+        // Equal keys must have equal terms. A compact term is never a key, so it saves the time.
+        if self.compaction.is_none() && is_hash_table::<I>() {
+            sort(&mut list.items);
+        }
+        list.finish()
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Items<'a>, TermError> {

@@ -40,7 +40,7 @@ use crate::types::sort::sort_by_key;
 /// [below](#stored-forms).
 ///
 /// **Keys must serialize deterministically**: equal keys to equal data, and different keys to different data. A
-/// key that contains a `HashSet` or a `HashMap` does not qualify; use the `BTree` collections.
+/// `HashSet` or a `HashMap` in a key is sorted, unless the key must be stored as MessagePack; such a key is rejected.
 ///
 /// A type may evolve as serde allows, for example by gaining a field with a default. A stored value that cannot
 /// be deserialized as `V` is an error, not a missing entry.

@@ -7,31 +7,54 @@
 use serde::ser::{self, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::cache::term::is_hash_table;
 use crate::cache::{MAX_TERM_DEPTH, TermError};
 
 /// The recursion limit, which is that of the conversion to a term.
 pub(super) const MAX_DEPTH: usize = 2 * MAX_TERM_DEPTH;
 
+const UNORDERED: &str = "this key must be stored as MessagePack, which would keep the arbitrary order of its `HashSet` or \
+                         `HashMap`; use a `BTreeSet` or a `BTreeMap`";
+
 type Outcome = Result<u64, TermError>;
 
 /// Returns the fingerprint of `value`.
 pub(super) fn shape<T: Serialize + ?Sized>(value: &T) -> Outcome {
-    value.serialize(Shape(MAX_DEPTH))
+    value.serialize(Shape { depth_left: MAX_DEPTH, needs_order: false })
+}
+
+/// Like [`shape`], but fails if equal values may be serialized in different orders.
+pub(super) fn ordered_shape<T: Serialize + ?Sized>(value: &T) -> Outcome {
+    value.serialize(Shape { depth_left: MAX_DEPTH, needs_order: true })
 }
 
 fn mix(label: &str, seed: u64) -> u64 {
     xxh3_64_with_seed(label.as_bytes(), seed)
 }
 
-/// The serializer that computes a fingerprint. It holds the remaining recursion budget.
+/// The serializer that computes a fingerprint.
 #[derive(Clone, Copy)]
-struct Shape(usize);
+struct Shape {
+    /// The remaining recursion budget.
+    depth_left: usize,
+    needs_order: bool,
+}
 
 impl Shape {
     /// Begins the fingerprint of a compound value, one level deeper, from its kind and its type and variant names.
     fn open(self, kind: &str, name: &str, variant: &str) -> Result<Parts, TermError> {
-        let inner = self.0.checked_sub(1).map(Self).ok_or(TermError::TooDeep { max: MAX_TERM_DEPTH })?;
+        let depth_left = self.depth_left.checked_sub(1).ok_or(TermError::TooDeep { max: MAX_TERM_DEPTH })?;
+        let inner = Self { depth_left, ..self };
         Ok(Parts { sum: mix(kind, mix(name, mix(variant, 0))), label: 0, inner })
+    }
+
+    /// Returns the items of a collection, unless their order is arbitrary and must not be.
+    fn in_order<I: IntoIterator>(self, collection: I) -> Result<I::IntoIter, TermError> {
+        let items = collection.into_iter();
+        if self.needs_order && is_hash_table::<I>() && items.size_hint().0 > 1 {
+            return Err(TermError::Custom(UNORDERED.into()));
+        }
+        Ok(items)
     }
 
     /// Returns the fingerprint of a value with a single part: a `Some` or a newtype.
@@ -106,6 +129,14 @@ impl ser::Serializer for Shape {
         self.open("seq", "", "")
     }
 
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Outcome {
+        let mut parts = self.serialize_seq(None)?;
+        for item in self.in_order(items)? {
+            parts.add(&item)?;
+        }
+        Ok(parts.sum)
+    }
+
     fn serialize_tuple(self, _: usize) -> Result<Parts, TermError> {
         self.open("tuple", "", "")
     }
@@ -126,6 +157,14 @@ impl ser::Serializer for Shape {
 
     fn serialize_map(self, _: Option<usize>) -> Result<Parts, TermError> {
         self.open("map", "", "")
+    }
+
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(self, entries: I) -> Outcome {
+        let mut parts = self.serialize_map(None)?;
+        for (key, value) in self.in_order(entries)? {
+            ser::SerializeMap::serialize_entry(&mut parts, &key, &value)?;
+        }
+        Ok(parts.sum)
     }
 
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts, TermError> {

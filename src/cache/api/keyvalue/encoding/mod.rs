@@ -19,7 +19,7 @@ use rmp_serde::config::BytesMode;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
-use super::shape::{MAX_DEPTH, shape};
+use super::shape::{MAX_DEPTH, ordered_shape, shape};
 use super::wrapper_limit::Limited;
 use crate::cache::term::de::Reading;
 use crate::cache::term::{to_compact_term, to_term_within};
@@ -182,7 +182,7 @@ pub(super) fn encode_key<T: Serialize + DeserializeOwned>(key: &T) -> Result<Ter
     };
     let wanted = shape(key)?;
     match (pack(key, BytesMode::Normal), term) {
-        (Ok((packed, read_back)), _) if read_back == wanted => Ok(packed),
+        (Ok((packed, read_back)), _) if read_back == wanted => ordered_shape(key).and(Ok(packed)),
         (_, Some(term)) => Ok(term),
         (Ok(_), None) => Err(unreadable::<T>("it would be read back as a different key")),
         (Err(error), None) => Err(unreadable::<T>(&format!("it could not be read back: {error}"))),

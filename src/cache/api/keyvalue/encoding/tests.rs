@@ -194,7 +194,7 @@ fn types_that_are_not_read_back_verbatim_keep_their_term() {
     for derived in [None, Some(1)] {
         let set = (0..20).map(Some).chain([None]).collect();
         let loose = Loose { json: serde_json::json!({"a": [1, -1, 0.5, null]}), set, derived };
-        assert_eq!(encode_value(&loose, usize::MAX), to_term(&loose));
+        assert_eq!(encode_value(&loose, usize::MAX), value_term(&loose));
     }
 }
 
