@@ -109,8 +109,8 @@ impl<A: Actor> Context<A> {
 
     /// Completes shortly before the actor would be cancelled, which loses its state.
     ///
-    /// Race a save against this, and return the state if this wins, so that the successor can save it. The
-    /// [guide](crate::guide::actors#with-a-database) has an example. The future does not borrow the context.
+    /// Race a save against this, and return the state if this wins, so that the successor can save it. The future does
+    /// not borrow the context.
     ///
     /// It follows whichever [limit](crate::owners#slow-code) applies to the actor's start, its message or its stop, also
     /// if that changes meanwhile. It completes when a tenth of the limit is left, or 250 ms if that is more, but not in

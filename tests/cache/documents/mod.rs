@@ -133,7 +133,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Chooses between the inherited and the stored state as the guide does.
+    /// Chooses between the inherited and the stored state as the guide advises.
     async fn open(&self, key: i64, start: Start<Document>) -> Result<Document, String> {
         let kind = match start {
             Start::Fresh => Start::Fresh,

@@ -1,18 +1,15 @@
 use std::time::Duration;
-use muster_router::actors::{Actor, Context, Event, Start, StopReason};
-use tokio::time::{interval, timeout};
+use muster_router::actors::{Actor, Context, Event};
+use tokio::time::timeout;
 
-/// While the database works, a crash loses only the edits of about this much time.
-const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 /// A query that hangs must not keep the actor from its messages for longer than this.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Default)]
 struct Document {
     text: String,
-    /// The number of the last save, which the database assigns.
+    /// The number of saves so far.
     revision: u64,
-    has_changes: bool,
 }
 
 struct Editor;
@@ -21,67 +18,22 @@ impl Actor for Editor {
     type Message = String; // Text to append.
     type Reply = (String, String); // The whole text, and the node that runs the actor.
     type Error = String;
-    type State = Document;
+    type State = (); // Every actor loads the document, so there is nothing to hand over.
 }
 
-async fn editor(
-    node: &str,
-    database: Database,
-    mut context: Context<Editor>,
-    start: Start<Document>,
-) -> Result<Document, String> {
+async fn editor(node: &str, database: Database, mut context: Context<Editor>) -> Result<(), String> {
     let name = context.key().as_str().ok_or("the key is not a string")?.to_owned();
     let token = context.token();
-    // Rule 1: load even after a move, because this query locks the predecessors out.
-    let stored = database.load(&name, token).await?;
-    let mut document = match start {
-        Start::Moved(document) => document,
-        // Rule 2: no other actor has saved, so the inherited state is the newest.
-        Start::Partial(document) if document.revision == stored.revision => document,
-        Start::Fresh | Start::Lost | Start::Partial(_) => stored,
-    };
-
-    let mut saves = interval(SAVE_INTERVAL);
-    loop {
-        tokio::select! {
-            event = context.next() => match event {
-                Event::Message(text, reply) => {
-                    if !document.has_changes {
-                        saves.reset(); // Count from the first unsaved edit.
-                    }
-                    document.text.push_str(&text);
-                    document.has_changes = true;
-                    reply.send(Ok((document.text.clone(), node.to_owned())));
-                }
-                Event::Stop(StopReason::Idle) if document.has_changes => {} // Rule 3.
-                Event::Stop(_) => break,
-            },
-            _ = saves.tick(), if document.has_changes => {
-                tokio::select! {
-                    () = save(&database, &name, token, &mut document) => saves.reset(),
-                    () = context.out_of_time() => {} // Rule 4.
-                }
-            }
+    let mut document = database.load(&name, token).await?; // Rule 2: this locks the predecessors out.
+    while let Event::Message(text, reply) = context.next().await {
+        document.text.push_str(&text);
+        document.revision += 1;
+        let saved = timeout(QUERY_TIMEOUT, database.save(&name, token, &document)).await;
+        if let Err(error) = saved.unwrap_or_else(|_| Err("the query timed out".into())) {
+            reply.send(Err(format!("the edit may not have been saved: {error}")));
+            return Err(error); // Rule 3.
         }
+        reply.send(Ok((document.text.clone(), node.to_owned()))); // Rule 1.
     }
-
-    if document.has_changes {
-        tokio::select! {
-            () = save(&database, &name, token, &mut document) => {}
-            () = context.out_of_time() => {} // Rule 4.
-        }
-    }
-    Ok(document)
-}
-
-/// After a failure, the document still has its changes, so a later save includes them.
-async fn save(database: &Database, name: &str, token: u64, document: &mut Document) {
-    match timeout(QUERY_TIMEOUT, database.save(name, token, &document.text)).await {
-        Ok(Ok(revision)) => {
-            document.revision = revision;
-            document.has_changes = false;
-        }
-        Ok(Err(error)) => eprintln!("{name} was not saved: {error}"),
-        Err(_) => eprintln!("{name} may not have been saved: the query timed out"),
-    }
+    Ok(())
 }
