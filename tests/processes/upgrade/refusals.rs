@@ -10,6 +10,8 @@ use crate::run_permit::RunPermit;
 const NEWCOMER: &str = "d";
 /// The common part of the older release's errors. It cannot know a better text.
 const MISMATCH: &str = "protocol version";
+/// A node warns of this if the system takes its core away during a delivery, which no test can control.
+const PREEMPTED: &str = "slow subscriber is delaying deliveries";
 
 /// Runs as the current node when a test below starts this binary again.
 #[test]
@@ -62,7 +64,7 @@ fn outdated(name: &str) -> String {
     format!("node {name} is older than 0.2.0; upgrade the cluster to 0.2.0 first")
 }
 
-/// Waits until `name` has logged `text`, and returns its log.
+/// Waits until `name` has logged `text`, and returns its log without [`PREEMPTED`].
 fn log_with(cluster: &mut Cluster, name: &str, text: &str) -> Vec<String> {
     let mut log = String::new();
     wait_until(&format!("{name} logs {text:?}"), || {
@@ -70,7 +72,7 @@ fn log_with(cluster: &mut Cluster, name: &str, text: &str) -> Vec<String> {
         log.contains(text)
     });
     println!("{name}: {log}");
-    log.split(SEPARATOR).map(str::to_owned).collect()
+    log.split(SEPARATOR).filter(|line| !line.contains(PREEMPTED)).map(str::to_owned).collect()
 }
 
 fn count(log: &[String], text: &str) -> usize {
