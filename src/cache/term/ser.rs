@@ -70,8 +70,8 @@ fn convert<T: Serialize + ?Sized>(
     Ok(term)
 }
 
-/// Returns `true` if `T` is a `HashSet` or a `HashMap`, or a reference to one. Equal ones differ in their order, and serde
-/// shows that only in the type that it passes to `collect_seq` or `collect_map`.
+/// Returns `true` if `T` is a `HashSet` or a `HashMap`, or a reference to one. Equal ones differ in their order, and
+/// serde shows that only in the type that it passes to `collect_seq` or `collect_map`.
 pub(crate) fn is_hash_table<T>() -> bool {
     let name = std::any::type_name::<T>().split('<').next().unwrap_or_default();
     name.ends_with("::HashSet") || name.ends_with("::HashMap")
