@@ -149,12 +149,18 @@ impl MusterBuilder {
         singleton_timeout: Duration,
         rpc_timeout: Duration,
         join_timeout: Duration,
-        tombstone_ttl: Duration,
         sweep_interval: Duration,
         max_group_len: usize,
         max_payload_len: usize,
         max_unacknowledged: usize,
         dedupe_window: u64,
+        accept_replacements: bool,
+    }
+
+    /// Sets the option [`tombstone_ttl`](struct@Config#structfield.tombstone_ttl).
+    pub fn tombstone_ttl(mut self, tombstone_ttl: Duration) -> Self {
+        self.config = self.config.tombstone_ttl(tombstone_ttl);
+        self
     }
 
     /// Sets the option [`min_nodes`](struct@Config#structfield.min_nodes).

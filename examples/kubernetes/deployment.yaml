@@ -5,6 +5,15 @@
 #
 #   kubectl create secret generic chat-mesh --from-literal=mesh="$(openssl rand -hex 32)" \
 #     --from-literal=tokens="$(openssl rand -hex 32)"
+#
+# One crash, and a rollout, need no operator. But a new pod proves nothing about the absent ones, which may be running
+# across a network split. So if two pods crash at once, the others refuse calls to the history, and their check
+# `majority` names the pods for which they wait. When you know that those have stopped, run
+#
+#   kubectl exec deploy/chat -- /proc/1/exe accept-loss
+#
+# With ACCEPT_REPLACEMENTS=true, the pods continue by themselves a minute after the new ones have started. Both sides of
+# a split can then accept messages. The pods of statefulset.yaml need neither, because they restart under their names.
 apiVersion: v1
 kind: Service
 metadata: { name: chat-mesh }
@@ -74,9 +83,8 @@ spec:
             - { name: SEEDS, value: "chat-mesh:7001" }
             # It needs no token, so no Service exposes this port.
             - { name: METRICS, value: ":9090" }
-            # For `POST /accept-loss`, through `kubectl port-forward POD 8081`.
+            # For `kubectl exec POD -- /proc/1/exe accept-loss`, which sends `POST /accept-loss` to this address.
             - { name: ADMIN, value: "127.0.0.1:8081" }
-            - { name: MIN_NODES, value: "2" }
             - { name: STOP_DELAY_SECS, value: "5" }
             - { name: SECRET_FILE, value: /secret/mesh }
             - { name: TOKEN_SECRET_FILE, value: /secret/tokens }

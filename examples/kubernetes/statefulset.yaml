@@ -67,9 +67,8 @@ spec:
             - { name: SEEDS, value: "chat-0.chat-mesh:7001,chat-1.chat-mesh:7001,chat-2.chat-mesh:7001" }
             # It needs no token, so no Service exposes this port.
             - { name: METRICS, value: ":9090" }
-            # For `POST /accept-loss`, through `kubectl port-forward POD 8081`.
+            # For `kubectl exec POD -- /proc/1/exe accept-loss`, which sends `POST /accept-loss` to this address.
             - { name: ADMIN, value: "127.0.0.1:8081" }
-            - { name: MIN_NODES, value: "2" }
             - { name: STOP_DELAY_SECS, value: "5" }
             - { name: SECRET_FILE, value: /secret/mesh }
             - { name: TOKEN_SECRET_FILE, value: /secret/tokens }

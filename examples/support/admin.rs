@@ -8,7 +8,8 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::{Router, routing::post};
 use muster_router::Muster;
-use tokio::net::TcpListener;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 
 use super::environment::optional;
 
@@ -29,6 +30,25 @@ pub(crate) async fn bind() -> Result<Option<TcpListener>, String> {
 pub(crate) fn spawn(listener: TcpListener, muster: Muster) {
     let routes = Router::new().route("/accept-loss", post(accept_loss)).with_state(muster);
     tokio::spawn(axum::serve(listener, routes).into_future());
+}
+
+/// Asks the server that runs with the same `ADMIN` to accept the loss of the absent nodes. It needs no other program in
+/// the container.
+pub(crate) async fn request_accept_loss() -> Result<(), String> {
+    let address = optional("ADMIN")?.ok_or("ADMIN is not set")?;
+    let exchange = async {
+        let mut stream = TcpStream::connect(address.trim()).await?;
+        stream.write_all(b"POST /accept-loss HTTP/1.0\r\nContent-Length: 0\r\n\r\n").await?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        std::io::Result::Ok(response)
+    };
+    let response = exchange.await.map_err(|error| format!("ADMIN is {address:?}: no answer: {error}"))?;
+    if response.split(' ').nth(1) == Some("200") {
+        Ok(())
+    } else {
+        Err(format!("the server answered {response:?}"))
+    }
 }
 
 async fn accept_loss(State(muster): State<Muster>, headers: HeaderMap) -> (StatusCode, &'static str) {

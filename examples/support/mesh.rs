@@ -13,7 +13,7 @@ use super::environment::{Failure, describe, optional, setting};
 /// Read all other settings first. The other nodes see a node that exits without `graceful_shutdown` as a crash, and
 /// report a gap to their clients.
 pub(crate) async fn start(scope: &str, node: &str, listen: &str) -> Result<(Muster, SocketAddr), Failure> {
-    let mut config = Config::default();
+    let mut config = Config::default().accept_replacements(setting("ACCEPT_REPLACEMENTS", "false")?);
     if optional("MIN_NODES")?.is_some() {
         config = config.min_nodes(setting("MIN_NODES", "")?);
         config.validate().map_err(|error| format!("MIN_NODES: {error}"))?;

@@ -14,7 +14,9 @@
 //! With `METRICS=:9090`, Prometheus can scrape `/metrics` on that address, **which must not be public**. A server that
 //! stays on loopback also has that route on `HTTP`.
 //!
-//! With `ADMIN=127.0.0.1:8081`, an operator's `POST /accept-loss` to that address calls `Muster::accept_loss`.
+//! With `ADMIN=127.0.0.1:8081`, an operator's `POST /accept-loss` to that address calls `Muster::accept_loss`. This
+//! program sends that request if it is run with the argument `accept-loss`. `ACCEPT_REPLACEMENTS=true` lets new nodes
+//! replace the absent ones without an operator.
 //!
 //! Pages of other origins are refused, unless `ORIGINS` lists them.
 
@@ -110,6 +112,9 @@ pub(crate) async fn run(
     options: SocketOptions,
     routes: impl AsyncFnOnce(&Node) -> Result<Router, Failure>,
 ) -> Result<(), Failure> {
+    if std::env::args_os().nth(1).is_some_and(|command| command == "accept-loss") {
+        return Ok(admin::request_accept_loss().await?);
+    }
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let sigterm = signal::sigterm()?;
     let settings = Settings::read()?;

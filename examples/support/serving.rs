@@ -8,6 +8,7 @@
 //! | `ADVERTISE` | `MESH` | the `host:port` at which other nodes reach this one; required with `MESH=0.0.0.0:7001`, as in a container |
 //! | `SECRET_FILE` | none | the mesh's shared secret; required unless `MESH` is on loopback |
 //! | `MIN_NODES` | none | the cluster's size before this node serves; 1 lets it start alone if its seeds are silent |
+//! | `ACCEPT_REPLACEMENTS` | `false` | `true` lets new nodes replace the absent ones without an operator |
 //! | `ZONE` | none | the host or availability zone |
 //! | `SEND_TIMEOUT_MS` | 10,000 | a client that takes no data for this long is disconnected; it delays no other client |
 //! | `ORIGINS` | none | the origins of the web pages that may use the server, separated by commas, such as `https://app.example.com` |

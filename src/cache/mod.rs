@@ -119,25 +119,32 @@
 //! An operation is forwarded only once. A node that is not the primary replies with a hint, and the caller's node
 //! follows hints until the deadline. Operations therefore cannot loop.
 //!
-//! If a response is lost, the caller's node repeats the request under the same id, and the primary answers from its
-//! reply cache. If the primary has changed, the outcome depends on the write:
+//! **A write takes effect once.** If a response is lost, the caller's node repeats the request, also at a new primary.
+//! Each call has an ID, which is replicated with the write and its result, so that a primary answers a repeat without
+//! executing it again. One crash therefore fails no call, and the `Sync` writes and atomic operations on a key are
+//! linearizable through one fault at a time. These calls can still end with an unknown outcome after a change of
+//! primary:
 //!
-//! | write | after a change of primary |
-//! |---|---|
-//! | a put into a `Set`, `OrderedSet` or `Bag`; any delete | It is executed again on the new primary, as a new write. It can overwrite a write that came in between. If the deadline passes first, the call fails, for example with `NotEnoughAcks`. |
-//! | an atomic operation; a put into a `DuplicateBag`; any write to a `Strong` cache | It is not repeated. The call fails with `Unreachable` or `NotEnoughAcks`, and the write may have been applied. |
+//! * A call whose ID has been forgotten. A partition keeps the results of up to 16,384 open calls, and fewer on a node
+//!   above `max_memory`.
+//! * A `touch`, or a delete by a pattern, of which the new primary has received only a part.
+//! * An atomic operation or a put into a `DuplicateBag` that is `Async`, or in a cache that
+//!   [lets a minority serve](crate::guide::failures#letting-a-minority-serve). A merge could add a second execution.
+//! * Any write to a `Strong` cache, which repeats none.
+//!
+//! In a partition that also gets `Async` writes, the merge after a split can add an unacknowledged write to its repeat.
+//!
+//! While a node of release 0.2.0 is connected, calls have no IDs. Atomic operations and puts into a `DuplicateBag` are
+//! then not repeated. Other writes are executed again, so they can overwrite a write that came in between. Such a
+//! delete returns `Uncounted`, which means that it was applied, unless it finds all of its keys in a set.
 //!
 //! No attempt is executed after the call has succeeded, even if the former primary keeps running across a split. A
 //! primary refuses a repeatable write that has travelled for a round trip plus 1 s, or plus 2 s if it is large, and
 //! the caller's node then sends it again with more time. That node waits for this expiry before it turns to a new
-//! primary, unless the former one has ended, or the majority has found that its address refuses connections. A write in
-//! the first round trip of a link has no expiry, and is repeated only in that case.
+//! primary, unless the former one has ended, or the majority has found that its address refuses connections.
 //!
 //! An attempt that has reached the majority counts as the majority's write. In a [merge](#network-splits-and-pauses),
 //! it therefore wins against its caller's later writes on the minority.
-//!
-//! A repeated delete cannot count the removed records, unless it finds all of its keys in a set. It returns
-//! `Uncounted`, which means that it was applied. A session records it like any other write.
 //!
 //! # Membership changes
 //!

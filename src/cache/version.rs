@@ -129,6 +129,12 @@ impl Lineage {
         self.0.push((epoch, base));
     }
 
+    /// Returns the version of the write `seq` in this history, or `None` if it precedes the oldest retained epoch.
+    pub(super) fn version_at(&self, seq: u64) -> Option<Version> {
+        let (epoch, _) = self.0.iter().rfind(|(_, base)| base.as_ref().map_or(0, |base| base.seq) < seq)?;
+        Some(Version::new(epoch.clone(), seq))
+    }
+
     /// Returns the replica's last write as of the end of the epoch at `index`: the base of the next epoch, or
     /// `applied` for the current one.
     fn end_of<'a>(&'a self, index: usize, applied: Option<&'a Version>) -> Option<&'a Version> {

@@ -82,6 +82,15 @@ pub(crate) fn optional_bytes<'de, D: Deserializer<'de>, T: Unsigned>(
     Quantity::new(parse_bytes, "a size such as \"64MiB\", or none").read_optional(deserializer)
 }
 
+/// Deserializes a switch, which is off if it has no value.
+pub(crate) fn switch<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    if deserializer.is_human_readable() {
+        Ok(deserializer.deserialize_option(Switch)?.unwrap_or(false))
+    } else {
+        bool::deserialize(deserializer)
+    }
+}
+
 /// Deserializes a switch that may be unset: `true`, or a string such as `"true"`, `"on"` or `"0"`; see [`is_none`].
 #[cfg(feature = "cache")]
 pub(crate) fn optional_switch<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<bool>, D::Error> {
@@ -237,10 +246,8 @@ fn visit_wrapped_text<'de, V: Visitor<'de>, A: MapAccess<'de>>(
 }
 
 /// Reads a `bool`, also from the words and digits that YAML, INI files and shells use for one.
-#[cfg(feature = "cache")]
 struct Switch;
 
-#[cfg(feature = "cache")]
 impl<'de> Visitor<'de> for Switch {
     type Value = Option<bool>;
 

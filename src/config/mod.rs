@@ -6,6 +6,7 @@
 #[cfg(feature = "cache")]
 pub(crate) mod choice;
 pub(crate) mod input;
+pub(crate) mod link_defaults;
 pub(crate) mod output;
 mod zone;
 
@@ -16,11 +17,13 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use crate::ring::RingConfig;
+use link_defaults::{IsSet, LinkTimes};
 pub(crate) use zone::Zone;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const TOMBSTONE_TTL: Duration = Duration::from_secs(25);
 
 /// The longest time that a link with the default `LinkConfig` takes to declare a peer down: `stall_timeout` (10 s) plus
 /// `ping_timeout` (3 s) plus `reconnect_grace` (2 s; the NATS transport uses 5 s). `tombstone_ttl` must exceed this, so
@@ -117,7 +120,8 @@ pub struct Config {
     #[serde(with = "input::duration")]
     pub join_timeout: Duration,
     /// How long a node allows for delayed frames, and how long a lost peer is absent before it is presumed
-    /// dead. Range: above 15 s and above `rpc_timeout`, up to 1 day. Default: 25 s.
+    /// dead. Range: above 15 s and above `rpc_timeout`, up to 1 day. Default: 25 s, or
+    /// [more on slower links](crate::guide::timeouts#defaults-that-follow-the-links), such as 28 s on NATS.
     ///
     /// * A router keeps the tombstone of a retracted claim this long. A claim that arrives later could restore
     ///   the row.
@@ -129,8 +133,7 @@ pub struct Config {
     ///
     /// **It must exceed the sum of the link's `stall_timeout`, `ping_timeout` and `reconnect_grace`** (see
     /// [`LinkConfig`](crate::transport::link::LinkConfig)), the longest time that a frame can wait on a stalled
-    /// link. By default that sum is 15 s on TCP and **18 s on NATS**. Validation does not know the transport and
-    /// checks only the 15 s, so keep the default, and raise it by as much as you raise those timeouts.
+    /// link. The default does. Validation does not know the transport, and checks only the 15 s of TCP's defaults.
     #[serde(with = "input::duration")]
     pub tombstone_ttl: Duration,
     /// How often the routing table is swept for groups that this node no longer routes. Range: 1 ms to 1 day.
@@ -176,9 +179,10 @@ pub struct Config {
     /// Until then `until_ready` waits and the node is not serving, but joins and broadcasts work. Once the
     /// node has been ready, a smaller cluster does not make it unready.
     ///
-    /// Unless this is 1, a node that has a seed other than itself also
-    /// [waits for a peer](crate::guide::operations#silent-seeds). With 1, it starts alone after `singleton_timeout`, as
-    /// a minority, and a node [without seeds](crate::guide::operations#a-node-without-seeds) starts at once.
+    /// Unset, a new cluster [waits for more than half of its seeds](crate::guide::operations#silent-seeds). A number
+    /// replaces that count. Unless it is 1, a node that has a seed other than itself still waits for a peer. With 1, it
+    /// starts alone after `singleton_timeout`, as a minority, and a node
+    /// [without seeds](crate::guide::operations#a-node-without-seeds) starts at once.
     #[serde(deserialize_with = "input::number_or_unset")]
     pub min_nodes: Option<usize>,
     /// This node's failure domain, such as an availability zone or a host name. Range: 1 to 255 bytes, without
@@ -200,6 +204,21 @@ pub struct Config {
     /// A rolling restart can add or change labels.
     #[serde(deserialize_with = "input::optional_label")]
     pub zone: Option<String>,
+    /// Whether nodes with new names count as evidence that the absent ones have stopped. Default: `false`.
+    ///
+    /// By default, the caches, histories and actors of a minority wait until the absent nodes return or restart under
+    /// their names, or for [`Muster::accept_loss`](crate::Muster::accept_loss). So does a cache's partition that has no
+    /// replica left. With `true`, they also
+    /// [continue once new nodes have replaced them](crate::guide::failures#recovering-without-a-majority), unless their
+    /// `require_majority` is `true`.
+    ///
+    /// **If new nodes start on the smaller side of a split, both sides then serve**, so a lock can be granted twice and
+    /// acknowledged writes can be lost. Choose it if your nodes have generated names, and recovery from several crashes
+    /// without an operator matters more. Use the same value on all nodes.
+    #[serde(deserialize_with = "input::switch")]
+    pub accept_replacements: bool,
+    #[serde(skip)]
+    is_tombstone_ttl_set: IsSet,
 }
 
 output::serialize_options! {
@@ -220,8 +239,10 @@ output::serialize_options! {
         dedupe_window,
         min_nodes: output::number_or_zero,
         zone,
+        accept_replacements,
     },
-    unset: min_nodes
+    unset: min_nodes,
+    skip: is_tombstone_ttl_set
 }
 
 impl Default for Config {
@@ -236,7 +257,7 @@ impl Default for Config {
             singleton_timeout: Duration::from_secs(5),
             rpc_timeout: Duration::from_secs(5),
             join_timeout: Duration::from_secs(30),
-            tombstone_ttl: Duration::from_secs(25),
+            tombstone_ttl: TOMBSTONE_TTL,
             sweep_interval: Duration::from_secs(25),
             max_group_len: 1024,
             max_payload_len: 1 << 20,
@@ -244,6 +265,8 @@ impl Default for Config {
             dedupe_window: 1 << 20,
             min_nodes: None,
             zone: None,
+            accept_replacements: false,
+            is_tombstone_ttl_set: IsSet(false),
         }
     }
 }
@@ -282,15 +305,27 @@ setters! {
     singleton_timeout: Duration,
     rpc_timeout: Duration,
     join_timeout: Duration,
-    tombstone_ttl: Duration,
     sweep_interval: Duration,
     max_group_len: usize,
     max_payload_len: usize,
     max_unacknowledged: usize,
     dedupe_window: u64,
+    accept_replacements: bool,
 }
 
 impl Config {
+    /// Sets [`Config::tombstone_ttl`](Config#structfield.tombstone_ttl).
+    #[must_use]
+    pub fn tombstone_ttl(self, tombstone_ttl: Duration) -> Self {
+        Self { tombstone_ttl, is_tombstone_ttl_set: IsSet(true), ..self }
+    }
+
+    /// Raises the default `tombstone_ttl` to what these links need.
+    pub(crate) fn adapt_to(&mut self, links: LinkTimes) {
+        let needed = links.tombstone_ttl().min(DAY);
+        self.is_tombstone_ttl_set.raise_default(&mut self.tombstone_ttl, TOMBSTONE_TTL, needed);
+    }
+
     /// Sets [`Config::min_nodes`](Config#structfield.min_nodes).
     #[must_use]
     pub fn min_nodes(mut self, min_nodes: usize) -> Self {

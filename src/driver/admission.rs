@@ -45,6 +45,9 @@ impl Admission {
 
     /// Returns the nodes that are connected, but have not told their capabilities yet.
     pub(super) fn unanswered(&self) -> Vec<NodeId> {
+        if !self.is_active.load(Ordering::Acquire) {
+            return Vec::new();
+        }
         self.gate.lock().unanswered().map(|peer| peer.node.clone()).collect()
     }
 
@@ -83,7 +86,12 @@ impl Admission {
             Step::Pass(input) => driver.apply(input),
             Step::Stop => {}
             Step::Answer(call) => {
-                calls::try_send(driver, peer, &CallMessage::Answer { call }, introduction(driver, peer));
+                calls::try_send(
+                    driver,
+                    peer,
+                    &CallMessage::Answer { call },
+                    introduction(driver, peer, true),
+                );
             }
             Step::Admit(introduction, backlog) => {
                 tracing::debug!(%peer, capabilities = ?introduction.capabilities, "admitted a peer");
@@ -184,12 +192,16 @@ pub(super) fn serve(driver: &Driver, session: &Session, request: &[u8]) -> Bytes
             );
         }
     }
-    introduction(driver, &session.peer)
+    introduction(driver, &session.peer, !request.is_empty())
 }
 
-fn introduction(driver: &Driver, to: &Peer) -> Bytes {
+/// `begins_session` is false if the peer only renews its read lease.
+fn introduction(driver: &Driver, to: &Peer, begins_session: bool) -> Bytes {
     let left_out = driver.gaps.left_out(driver, to);
-    Introduction { capabilities: Capabilities::current(), zone: driver.zone.clone(), left_out }.encode()
+    let mut layers = driver.extensions().filter(|_| begins_session);
+    let removals = layers.find_map(|layer| layer.missed_removals(driver, to)).unwrap_or_default();
+    Introduction { capabilities: Capabilities::current(), zone: driver.zone.clone(), left_out, removals }
+        .encode()
 }
 
 fn size_limits(config: &Config) -> SizeLimits {

@@ -95,9 +95,13 @@ impl Driver {
     /// Reads the node's state under the watch channel's lock, so that a slower thread cannot publish an older one.
     pub(super) fn publish_change(&self) {
         let mut views = None;
+        let counts_seeds = self.readiness.counts_seeds() && !self.majority.knows_cluster();
         self.state.send_if_modified(|state| {
             let published = self.node.published();
-            self.readiness.handle_view(published.view.len());
+            let is_in_view = |node: &_| published.view.peers().any(|peer| peer.node == *node);
+            let lacking_seeds =
+                if counts_seeds { self.link_access.lacking_seeds(is_in_view) } else { Vec::new() };
+            self.readiness.handle_view(&published, lacking_seeds, self.now());
             let status = self.readiness.status_of(&published);
             let now = ScopeState { stopped: state.stopped, status, ..ScopeState::of(&published) };
             let before = std::mem::replace(state, now);
@@ -107,6 +111,7 @@ impl Driver {
             }
             changed
         });
+        self.link_access.set_counts_seeds(counts_seeds && self.readiness.counts_seeds());
         if let Some((before, after)) = views {
             readiness::log_view_change(self, &before, &after);
         }

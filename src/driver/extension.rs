@@ -83,6 +83,14 @@ pub(crate) trait Extension: Any + Send + Sync {
     /// A removal may have left this node out. The session with the peer that has shown this is about to begin.
     fn presumed_dead(&self, _driver: &Driver) {}
 
+    /// Returns the encoded removals that `peer` has missed, if this layer keeps them.
+    fn missed_removals(&self, _driver: &Driver, _peer: &Peer) -> Option<Bytes> {
+        None
+    }
+
+    /// Applies a peer's [`Extension::missed_removals`]. The session with that peer is about to begin.
+    fn apply_missed_removals(&self, _driver: &Driver, _removals: &[u8]) {}
+
     /// A session has begun. No frame of it has been delivered yet.
     fn peer_up(&self, _driver: &Arc<Driver>, _session: &Arc<Session>) {}
 
@@ -133,6 +141,11 @@ pub(crate) trait Extension: Any + Send + Sync {
 
     /// Adds the reasons why `check` fails.
     fn check_health(&self, _driver: &Driver, _check: HealthCheck, _reasons: &mut Vec<Reason>) {}
+
+    /// Returns the absent nodes whose return would end this layer's reasons for [`HealthCheck::Majority`].
+    fn awaited_nodes(&self) -> Vec<Peer> {
+        Vec::new()
+    }
 
     /// Returns `true` if this node is about to become a voter in one of this layer's own majorities.
     fn awaits_own_vote(&self) -> bool {

@@ -19,6 +19,7 @@ use super::receipts::Outcome;
 use super::session::Session;
 use super::stats::Counters;
 use crate::config::Zone;
+use crate::delivery::{Gap, GapCause};
 use crate::error::BroadcastError;
 use crate::node::relay::{NewCast, Reach};
 use crate::types::{BroadcastId, Group, NodeId, Peer, VecMap};
@@ -283,6 +284,12 @@ impl Driver {
         self.until(timeout, || !self.awaits_peer()).await
     }
 
+    /// True while this node waits for most of its seeds.
+    #[cfg(feature = "cache")]
+    pub(crate) fn awaits_seeds(&self) -> bool {
+        self.readiness.awaits_seeds()
+    }
+
     pub(crate) fn awaits_peer(&self) -> bool {
         self.readiness.peer_wait() != PeerWait::Over
     }
@@ -370,6 +377,21 @@ impl Driver {
         let published = self.node.published();
         let mut others = published.view.iter().filter(|(peer, _)| **peer != published.me);
         published.draining && others.all(|(_, standing)| standing == crate::view::Standing::Draining)
+    }
+
+    /// Returns the time by which the age of a join is measured. It includes the machine's suspensions.
+    pub(crate) fn join_clock(&self) -> Duration {
+        let now = self.now();
+        now.saturating_add(self.suspensions.total(now))
+    }
+
+    /// Makes the members check their access again, because this node may have missed a removal.
+    pub(crate) fn tell_of_missed_removals(&self) {
+        for extension in self.extensions() {
+            extension.presumed_dead(self);
+        }
+        let gap = Gap::possible(GapCause::PresumedDead, None);
+        self.deliveries.raise_gap(self, None, gap, 0..self.registry.next_generation());
     }
 
     /// Returns the nodes that are connected but not in the view yet. A drain waits for them, because they may take its

@@ -138,11 +138,7 @@ impl GapTracker {
             scope = driver.scope, node = %driver.node.me().node, %peer,
             "this node was presumed dead, and may have missed removals"
         );
-        for extension in driver.extensions() {
-            extension.presumed_dead(driver);
-        }
-        let gap = Gap::possible(GapCause::PresumedDead, None);
-        driver.deliveries.raise_gap(driver, None, gap, 0..driver.registry.next_generation());
+        driver.tell_of_missed_removals();
     }
 }
 

@@ -28,9 +28,13 @@ impl Driver {
     }
 
     /// Starts the session with a peer that has been admitted, and tells all parts of the driver.
-    pub(super) fn peer_up(self: &Arc<Self>, peer: &Peer, introduction: Introduction) {
+    pub(super) fn peer_up(self: &Arc<Self>, peer: &Peer, mut introduction: Introduction) {
         // Before the session exists, so that nothing of it reaches a member that should have been removed.
         self.gaps.handle_left_out(self, peer, introduction.left_out);
+        let removals = std::mem::take(&mut introduction.removals);
+        for extension in self.extensions() {
+            extension.apply_missed_removals(self, &removals);
+        }
         // The session precedes the node's input, because the node may have a message for the peer at once.
         let session = self.sessions.open(self, peer, introduction);
         self.update(|node, wire| node.handle_peer_up(peer.clone(), wire, self.now()));
@@ -133,6 +137,20 @@ impl Driver {
         self.publish_change();
     }
 
+    /// Ends the wait of results for the rest of the cluster, if its time is up. Returns `true` then.
+    fn end_wait_if_due(&self) -> bool {
+        if !self.readiness.is_wait_due(self.now()) {
+            return false;
+        }
+        // First, so that the results name the nodes for which they no longer wait.
+        self.majority.refresh(self);
+        self.readiness.expire_wait();
+        if let Some(reason) = self.readiness.too_few_seeds() {
+            tracing::warn!(scope = self.scope, node = %self.node.me().node, "{reason}");
+        }
+        true
+    }
+
     /// Runs the timers of all parts. Called on each tick of the timer task.
     pub(super) fn handle_timeout(self: &Arc<Self>) {
         self.admission.handle_timeout(self);
@@ -146,10 +164,13 @@ impl Driver {
         self.sessions.shrink_queues();
         self.gaps.handle_timeout(self);
         let has_changed = self.readiness.handle_timeout(&self.node.published(), self.now());
-        if has_changed {
+        // The transport does not report that its count of the seeds has changed.
+        if self.end_wait_if_due() || has_changed || self.readiness.awaits_seeds() {
             self.publish_change();
         }
         self.majority.handle_timeout(self);
+        self.reminder.handle_timeout(self);
+        self.registry.advance_to(self.join_clock());
         self.zone_watch.handle_timeout(self);
         self.deliveries.expire_bursts(self);
         // A transport does not report that a full queue has space again.

@@ -21,9 +21,6 @@ use crate::types::{NodeId, Peer, VecSet};
 use crate::view::Standing;
 use crate::wire::calls::{Declined, Service};
 
-/// The interval at which a minority repeats its warning.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
-
 /// The scope's stable view, with flags that keep its lock off the path of a join.
 pub(crate) struct Majority {
     stable: Mutex<StableView>,
@@ -35,8 +32,6 @@ pub(crate) struct Majority {
     lost: AtomicBool,
     /// The mandate at the last [`Majority::update`].
     reported_mandate: Mutex<Mandate>,
-    /// When a minority repeats its warning.
-    remind_at: Mutex<Duration>,
     /// True while some absent peer must not be presumed dead.
     cut_off: AtomicBool,
     /// True if the stable view has had an input since the last timer tick. Getters such as [`Majority::awaited_voters`]
@@ -65,7 +60,8 @@ impl SideChange {
         }
     }
 
-    fn log(&self, scope: &str, node: &NodeId) {
+    fn log(&self, driver: &Driver) {
+        let (scope, node) = (driver.scope.as_str(), &driver.node.me().node);
         match self {
             // The transport warns of the silent seeds, and names them.
             Self::Lost { reason: Reason::StartedAlone, .. } => {}
@@ -74,6 +70,12 @@ impl SideChange {
                 let absent: Vec<&str> = absent.iter().map(|peer| peer.node.as_str()).collect();
                 tracing::warn!(scope, %node, ?absent, "possible network split: this node has lost the majority");
             }
+            Self::Regained { is_provisional: true } if !driver.config.accept_replacements => tracing::warn!(
+                scope,
+                %node,
+                "new nodes have taken the place of the absent ones; caches, histories and actors still wait for those, or \
+                 for Muster::accept_loss"
+            ),
             Self::Regained { is_provisional: true } => tracing::warn!(
                 scope,
                 %node,
@@ -100,7 +102,7 @@ struct Effects {
 impl Effects {
     fn carry_out(self, driver: &Driver) {
         if let Some(change) = &self.change {
-            change.log(&driver.scope, &driver.node.me().node);
+            change.log(driver);
         }
         if let Some(audience) = self.audience {
             for session in &driver.sessions() {
@@ -131,15 +133,13 @@ impl Majority {
             dialled_by: Mutex::default(),
             lost: AtomicBool::new(false),
             reported_mandate: Mutex::default(),
-            remind_at: Mutex::default(),
             cut_off: AtomicBool::new(false),
             is_unreported: AtomicBool::new(false),
         }
     }
 
     /// Returns the former view members that may still be running.
-    #[cfg(feature = "cache")]
-    fn absent(&self) -> Vec<Peer> {
+    pub(crate) fn absent(&self) -> Vec<Peer> {
         self.stable.lock().absent().map(|(peer, _)| peer.clone()).collect()
     }
 
@@ -269,6 +269,11 @@ impl Majority {
         outside.map(|peer| peer.node.clone()).collect()
     }
 
+    /// See [`StableView::knows_cluster`].
+    pub(super) fn knows_cluster(&self) -> bool {
+        self.stable.lock().knows_cluster()
+    }
+
     /// See [`StableView::awaits_own_vote`].
     pub(crate) fn awaits_own_vote(&self) -> bool {
         self.stable.lock().awaits_own_vote()
@@ -348,6 +353,9 @@ impl Majority {
         let absent: Vec<Peer> = stable.absent().map(|(peer, _)| peer).filter(may_run).cloned().collect();
         // A peer may also reach a node that this one has given up, or has never met.
         let mut running = driver.readiness.unreached();
+        if driver.readiness.misses_cluster(driver.now()) {
+            running.extend(stable.missing_voters());
+        }
         running.retain(|peer| stable.in_view(&peer.node).is_none() && !has_ended(peer));
         running.extend(absent.iter().cloned());
         self.cut_off.store(!running.is_empty(), Ordering::Release);
@@ -361,11 +369,6 @@ impl Majority {
                 None => SideChange::Regained { is_provisional },
             });
         }
-        if change.is_some() {
-            // After `tombstone_ttl`, a majority would presume the absent nodes dead.
-            let delay = driver.config.tombstone_ttl.min(REMINDER_INTERVAL);
-            *self.remind_at.lock() = driver.now().saturating_add(delay);
-        }
         let mandate = stable.mandate();
         let has_new_mandate = std::mem::replace(&mut *self.reported_mandate.lock(), mandate) != mandate;
         Effects { change, audience, has_deaths, has_new_mandate }
@@ -377,19 +380,6 @@ impl Majority {
         let is_due = self.stable.lock().poll_timeout().is_some_and(|due| due <= driver.now());
         if self.is_unreported.swap(false, Ordering::AcqRel) || is_due {
             self.refresh(driver);
-        }
-        self.remind(driver);
-    }
-
-    /// Repeats a minority's warning with the advice to call `accept_loss`, because it may wait for an operator.
-    fn remind(&self, driver: &Driver) {
-        if !self.lost.load(Ordering::Acquire) || driver.now() < *self.remind_at.lock() {
-            return;
-        }
-        *self.remind_at.lock() = driver.now().saturating_add(REMINDER_INTERVAL);
-        if let Some(reason @ Reason::Minority { .. }) = self.minority() {
-            let node = &driver.node.me().node;
-            tracing::warn!(scope = driver.scope, %node, %reason, "still no majority, after a split or several crashes");
         }
     }
 
@@ -418,6 +408,9 @@ impl Majority {
         let (departures, ballot): (Departures, Ballot) =
             postcard::from_bytes(request).map_err(|_| Declined::Malformed)?;
         self.update(driver, |stable| stable.handle_ballot(from, departures, ballot, driver.now()));
+        if driver.readiness.awaits_seeds() {
+            driver.publish_change();
+        }
         Ok(Bytes::new())
     }
 }

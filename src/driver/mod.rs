@@ -33,6 +33,7 @@ mod backlog;
 mod broadcasts;
 pub(crate) mod calls;
 pub(crate) mod carrier;
+mod cluster_wait;
 pub(crate) mod counting;
 mod deliver;
 mod effects;
@@ -60,6 +61,7 @@ pub(crate) mod readiness;
 pub(crate) mod receipts;
 pub(crate) mod reentry;
 pub(crate) mod registry;
+pub(crate) mod reminder;
 pub(crate) mod session;
 mod shutdown;
 pub(crate) mod stats;
@@ -82,6 +84,7 @@ use crate::delivery::ClosedReason;
 use crate::error::StartError;
 use crate::node::relay::MIN_WINDOW;
 use crate::node::{JoinRefused, Node, Published, Settings, Status, Ticket, Time};
+use crate::runtime::suspensions::Suspensions;
 use crate::transport::{Inbound, LinkAccess, Terms, Transport, TransportError};
 use crate::view::{View, ViewHash};
 use crate::wire;
@@ -99,6 +102,7 @@ use member::Member;
 use port::Port;
 use readiness::ReadinessGate;
 use registry::Registry;
+use reminder::Reminder;
 use session::Sessions;
 use shutdown::Shutdown;
 use stats::Stats;
@@ -193,6 +197,8 @@ pub(crate) struct Driver {
     pub(crate) readiness: ReadinessGate,
     pub(crate) majority: Majority,
     zone_watch: ZoneWatch,
+    reminder: Reminder,
+    pub(crate) suspensions: Arc<Suspensions>,
     pub(crate) stats: Arc<Stats>,
     pub(crate) events: EventHub,
     pub(crate) state: watch::Sender<ScopeState>,
@@ -208,7 +214,7 @@ impl Driver {
     /// Starts the transport and the scope's tasks.
     pub(crate) async fn start(
         scope: String,
-        config: Config,
+        mut config: Config,
         transport: Arc<dyn Transport>,
         extensions: Vec<Box<dyn Extension>>,
     ) -> Result<Arc<Self>, StartError> {
@@ -237,6 +243,7 @@ impl Driver {
             }
             Err(error) => return Err(error.into()),
         };
+        config.adapt_to(link_access.times());
         let mut settings = Settings::from(&config);
         settings.hash_seed = random_seed();
         settings.chunk_bytes = settings.chunk_bytes.min(chunk_bytes);
@@ -246,6 +253,8 @@ impl Driver {
             settings.singleton_timeout = Time::MAX;
         }
         let start = Instant::now();
+        // The nodes of a memory network share their machine.
+        let suspensions = Arc::new(Suspensions::new(!link_access.is_in_memory()));
         let gaps = GapTracker::new(&settings, max_frame);
         let majority = Majority::new(me.clone(), &settings);
         let node = Node::new(me, settings, Time::ZERO);
@@ -265,6 +274,7 @@ impl Driver {
             joins: Waiting::new(),
             readiness: ReadinessGate::new(&config),
             zone_watch: ZoneWatch::default(),
+            reminder: Reminder::default(),
             events: EventHub::default(),
             pulse: Notify::new(),
             tasks: Tasks::new(runtime.clone()),
@@ -275,6 +285,7 @@ impl Driver {
             link_access,
             runtime,
             start,
+            suspensions,
             transport_start: start - began,
             node,
             extensions,

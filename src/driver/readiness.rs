@@ -14,6 +14,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::Driver;
+use super::cluster_wait::{ClusterWait, Progress};
 use super::outdated::Outdated;
 use crate::config::Config;
 use crate::delivery::ClosedReason;
@@ -192,6 +193,28 @@ pub enum Reason {
     /// None of this node's seeds has answered, so it [waits for a peer](crate::guide::operations#silent-seeds).
     #[error("no seed has answered, so this node waits for a peer; set min_nodes to 1 if it may start alone")]
     NoPeer,
+    /// No node that this one reaches has been ready, and they are at most half of its seeds. It
+    /// [waits for more](crate::guide::operations#silent-seeds), because the others may be running out of its reach.
+    #[error(
+        "a new cluster needs more than half of its seeds, and these have not answered: {}; start them or repair the \
+         network; if they will not come, call Muster::accept_loss, or set min_nodes to more than half of the nodes",
+        .silent.join(", ")
+    )]
+    TooFewSeeds {
+        /// The addresses and names that lead to no linked node.
+        silent: Vec<String>,
+    },
+    /// The nodes for which the caches, histories and services of the other reasons wait. It is given once one of them
+    /// is [presumed dead](crate::guide::failures#missing-nodes).
+    #[error(
+        "waiting for {}; reconnect them or restart them under these names, because a node with a new name replaces none \
+         without accept_replacements; if they have stopped for good, call Muster::accept_loss",
+        names(.absent)
+    )]
+    AwaitsNodes {
+        /// The nodes that have vanished without a goodbye.
+        absent: Vec<Peer>,
+    },
 }
 
 fn describe_outdated(peers: &[Peer]) -> String {
@@ -203,17 +226,17 @@ fn names<'a>(peers: impl IntoIterator<Item = &'a Peer>) -> String {
     peers.into_iter().map(|peer| peer.node.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-/// A starting node's wait for its first peer. Caches, receipts and cluster-wide results need it to be over.
+/// A starting node's wait for its first peer, and then [for the rest](ClusterWait). Receipts and cluster-wide results
+/// need it to be over.
 ///
 /// ```text
-///   Discovering ── no seed has answered ──▶ Alone ── a peer, or `accept_loss` ──▶ Over
-///        └───────────── a peer, or the end of discovery without seeds ─────────────┘
+///   Discovering ── too few seeds have answered ──▶ Alone ── enough have, or `accept_loss` ──▶ Over
+///        └──────────── the nodes agree, or discovery has ended without seeds ──────────────────┘
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerWait {
     Discovering,
     Alone,
-    /// Also the only state of a node whose `min_nodes` is 1.
     Over,
 }
 
@@ -249,8 +272,9 @@ struct State {
     /// True until that report or the first peer. The transport may still say that this node has started alone, so the
     /// node waits beyond `singleton_timeout`. One with peers must not: they need its vote and its replicas.
     may_start_alone: bool,
-    /// True in [`PeerWait::Alone`].
+    /// True while the node is [`PeerWait::Alone`] for lack of any peer.
     awaits_peer: bool,
+    cluster: ClusterWait,
     /// True once all layers have been told of a peer. The view has it earlier, while their results would still lack it.
     has_had_session: bool,
     /// True while a connected peer has not told its capabilities, and so is not in the view yet.
@@ -266,12 +290,23 @@ struct State {
     past_waiting: bool,
 }
 
+impl State {
+    fn is_discovered(&self, published: &Published) -> bool {
+        (published.settled && !self.may_start_alone) || !self.expects_discovery
+    }
+
+    fn start(&mut self) {
+        self.started = true;
+        self.cluster.handle_ready();
+    }
+}
+
 impl ReadinessGate {
     pub(super) fn new(config: &Config) -> Self {
         Self {
             min_nodes: config.min_nodes,
             heartbeat_interval: config.heartbeat_interval,
-            state: Mutex::default(),
+            state: Mutex::new(State { cluster: ClusterWait::new(config), ..State::default() }),
             superseded_by: OnceLock::new(),
             is_shut_out: AtomicBool::new(false),
             is_waiting: AtomicBool::new(false),
@@ -310,7 +345,39 @@ impl ReadinessGate {
 
     /// Ends the wait for a peer, because the operator has declared that none will come.
     pub(super) fn accept_loss(&self) {
-        self.update(|state| state.awaits_peer = false);
+        self.update(|state| {
+            state.awaits_peer = false;
+            state.cluster.give_up_seeds();
+        });
+    }
+
+    pub(super) fn counts_seeds(&self) -> bool {
+        self.state.lock().cluster.counts_seeds()
+    }
+
+    pub(super) fn awaits_seeds(&self) -> bool {
+        !self.state.lock().cluster.lacking_seeds().is_empty()
+    }
+
+    /// Returns the reason, if the node has waited for more seeds for `singleton_timeout`.
+    pub(super) fn too_few_seeds(&self) -> Option<Reason> {
+        let state = self.state.lock();
+        let is_waiting = state.nodes > 1 && state.cluster.stage() == PeerWait::Alone;
+        is_waiting.then(|| Reason::TooFewSeeds { silent: state.cluster.lacking_seeds().to_vec() })
+    }
+
+    /// See [`ClusterWait::is_overdue`].
+    pub(super) fn misses_cluster(&self, now: Duration) -> bool {
+        self.state.lock().cluster.is_overdue(now)
+    }
+
+    /// See [`ClusterWait::is_due`].
+    pub(super) fn is_wait_due(&self, now: Duration) -> bool {
+        self.state.lock().cluster.is_due(now)
+    }
+
+    pub(super) fn expire_wait(&self) {
+        self.update(|state| state.cluster.expire());
     }
 
     fn needs_peer(&self) -> bool {
@@ -331,15 +398,19 @@ impl ReadinessGate {
         }
         // The discovery of a node that is shut out has no end.
         let is_discovering = state.may_start_alone && !self.is_shut_out();
-        if is_discovering && self.needs_peer() { PeerWait::Discovering } else { PeerWait::Over }
+        if is_discovering && self.needs_peer() { PeerWait::Discovering } else { state.cluster.stage() }
     }
 
-    /// Notes the size of the current view.
-    pub(super) fn handle_view(&self, nodes: usize) {
+    /// Notes the current view, and the seeds for which a new cluster would wait.
+    pub(super) fn handle_view(&self, published: &Published, lacking_seeds: Vec<String>, now: Duration) {
+        let nodes = published.view.len();
         self.update(|state| {
             state.nodes = nodes;
             state.may_start_alone &= nodes <= 1;
             state.awaits_peer &= nodes <= 1 || !state.has_had_session;
+            let is_agreed =
+                published.status == Status::Ready && state.is_discovered(published) && !state.is_asking;
+            state.cluster.handle_progress(Progress { has_peer: nodes > 1, is_agreed, lacking_seeds }, now);
         });
     }
 
@@ -381,7 +452,7 @@ impl ReadinessGate {
     #[cfg(feature = "cache")]
     pub(super) fn may_start_alone(&self) -> bool {
         let state = self.state.lock();
-        state.may_start_alone || state.awaits_peer
+        state.may_start_alone || state.awaits_peer || !state.cluster.lacking_seeds().is_empty()
     }
 
     /// Notes that a peer's view has a node that this one does not reach.
@@ -416,15 +487,22 @@ impl ReadinessGate {
         state.dispute = None;
         state.unreached.clear();
         state.past_waiting = false;
-        let discovered = (published.settled && !state.may_start_alone) || !state.expects_discovery;
-        let has_nodes = !state.awaits_peer && published.view.len() >= self.min_nodes.unwrap_or(1);
-        let joined = state.started || (discovered && has_nodes);
+        let has_nodes = !state.awaits_peer && self.has_enough_nodes(&state, published);
+        let joined = state.started || (state.is_discovered(published) && has_nodes);
         if !joined || state.problem.is_some() || state.is_asking || self.is_shut_out() {
             return Status::Converging;
         }
-        state.started = true;
+        state.start();
         state.outdated.handle_ready(published.view.len());
         Status::Ready
+    }
+
+    /// Returns `true` if the view is large enough for a first start. A view that [`Self::handle_view`] has yet to get
+    /// may lack seeds.
+    fn has_enough_nodes(&self, state: &State, published: &Published) -> bool {
+        let nodes = published.view.len();
+        let has_seeds = nodes == state.nodes.max(1) && state.cluster.lacking_seeds().is_empty();
+        nodes >= self.min_nodes.unwrap_or(1) && (has_seeds || !state.cluster.counts_seeds())
     }
 
     /// Returns `true` if the nodes keep disagreeing about the view, although this one reaches them all. A link between
@@ -447,9 +525,11 @@ impl ReadinessGate {
         };
         state.dispute = Some(dispute);
         let has_lasted = now >= dispute.since + self.heartbeat_interval * DISPUTE_HEARTBEATS;
-        let has_nodes = state.started || published.view.len() >= self.min_nodes.unwrap_or(1);
+        let has_nodes = state.started || self.has_enough_nodes(&state, published);
         let past_waiting = has_lasted && has_nodes && state.unreached.is_empty() && state.problem.is_none();
-        state.started |= past_waiting;
+        if past_waiting {
+            state.start();
+        }
         let was_past_waiting = std::mem::replace(&mut state.past_waiting, past_waiting);
         past_waiting != was_past_waiting
     }
@@ -473,6 +553,9 @@ impl ReadinessGate {
             reasons.push(Reason::TooFewNodes { nodes, min_nodes });
         } else if state.awaits_peer && reasons.is_empty() {
             reasons.push(Reason::NoPeer);
+        } else if !state.may_start_alone && reasons.is_empty() {
+            let silent = state.cluster.lacking_seeds().to_vec();
+            reasons.extend((!silent.is_empty()).then_some(Reason::TooFewSeeds { silent }));
         }
         if !state.started && status != Status::Ready && reasons.is_empty() {
             reasons.push(Reason::Starting);

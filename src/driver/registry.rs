@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
@@ -133,6 +134,21 @@ impl Registry {
     /// Returns a number above the generations of all memberships so far, and not above that of any later one.
     pub(crate) fn next_generation(&self) -> u64 {
         self.generations.load(Ordering::Relaxed)
+    }
+
+    /// Gives the later joins generations that show `time`, on the [clock of the joins](super::Driver::join_clock).
+    pub(super) fn advance_to(&self, time: Duration) {
+        self.generations.fetch_max(Self::generation_at(time), Ordering::Relaxed);
+    }
+
+    /// Returns a generation above those of all joins up to `time`. It may also be above those within the next tick.
+    pub(crate) fn generation_after(time: Duration) -> u64 {
+        Self::generation_at(time.saturating_add(Duration::from_millis(1)))
+    }
+
+    /// Leaves room for a million joins in each millisecond.
+    fn generation_at(time: Duration) -> u64 {
+        u64::try_from(time.as_millis() << 20).unwrap_or(u64::MAX).min(u64::MAX / 2)
     }
 
     /// Returns the groups with a membership in one shard.

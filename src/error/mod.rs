@@ -245,8 +245,8 @@ pub enum BroadcastError {
         /// The nodes to upgrade.
         nodes: Vec<NodeId>,
     },
-    /// None of this node's seeds has answered, so it [waits for a peer](crate::guide::operations#silent-seeds).
-    #[error("nothing was sent: no seed has answered, so this node waits for a peer; try again later")]
+    /// Too few of this node's seeds have answered, so it [waits for a peer](crate::guide::operations#silent-seeds).
+    #[error("nothing was sent: too few seeds have answered, so this node waits for them; try again later")]
     NoPeer,
 }
 
@@ -357,7 +357,9 @@ pub enum CountError {
     #[error("failed to count members: {0}")]
     Name(#[from] NameError),
     /// This node [waits for a peer](crate::guide::operations#silent-seeds), and has met none within `join_timeout`.
-    #[error("failed to count members: no seed has answered, so this node waits for a peer; try again later")]
+    #[error(
+        "failed to count members: too few seeds have answered, so this node waits for them; try again later"
+    )]
     NoPeer,
 }
 

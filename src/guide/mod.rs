@@ -169,6 +169,7 @@ pub mod failures {
     //! [read-lease]: crate::guide::timeouts#the-read-lease
     //! [removal]: crate::guide::rooms#removing-a-user
     //! [resets]: crate::guide::history#resets
+    //! [silent-seeds]: crate::guide::operations#silent-seeds
     //! [stalled]: crate::guide::cache#losing-too-many-replicas
     //! [stopping]: crate::guide::operations#stopping-and-rollouts
     //! [strong]: crate::guide::strong
@@ -243,7 +244,7 @@ pub mod internals {
     //! [`actors/task.rs`]: ../../../src/muster_router/actors/task.rs.html
     //! [`cache/node/read_lease.rs`]: ../../../src/muster_router/cache/node/read_lease.rs.html
     //! [`cache/operation/log/append.rs`]: ../../../src/muster_router/cache/operation/log/append.rs.html
-    //! [`cache/replica/primary.rs`]: ../../../src/muster_router/cache/replica/primary.rs.html
+    //! [`cache/replica/writes.rs`]: ../../../src/muster_router/cache/replica/writes.rs.html
     //! [`cache/replica/takeover.rs`]: ../../../src/muster_router/cache/replica/takeover.rs.html
     //! [`delivery/admission.rs`]: ../../../src/muster_router/delivery/admission.rs.html
     //! [`delivery/gaps/presumed_death.rs`]: ../../../src/muster_router/delivery/gaps/presumed_death.rs.html
@@ -495,6 +496,8 @@ pub mod troubleshooting {
 }
 
 pub mod upgrade {
+    //! [recovery]: crate::guide::failures#recovering-without-a-majority
+    //!
     #![doc = include_str!("upgrade.md")]
 }
 

@@ -9,12 +9,14 @@ use super::rules::{Mutation, Rules};
 use crate::cache::kind::CacheKind;
 use crate::cache::operation::log::{MergeRules, Retention, WRITER_TTL};
 use crate::cache::{CacheConfig, LossPolicy, WriteMode};
+use crate::config::link_defaults::{IsSet, LinkTimes};
 use crate::config::{ConfigError, input, output, within};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 /// How long a history waits for absent nodes. A node that only subscribes and is cut off for less time resumes without
 /// a `Reset`.
 const LOSS_GRACE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
 /// The options of a [`History`](super::History). A name converts into the default options.
@@ -64,7 +66,8 @@ pub struct HistoryConfig {
     #[serde(with = "input::duration")]
     pub idempotency_window: Duration,
     /// How long an append or a read is retried. A call may first wait as long for an earlier one on the same
-    /// group. Range: 1 ms to 5 minutes. Default: 10 s.
+    /// group. Range: 1 ms to 5 minutes. Default: 10 s, or
+    /// [more on slower links](crate::guide::timeouts#defaults-that-follow-the-links), such as 14 s on NATS.
     #[serde(with = "input::duration")]
     pub timeout: Duration,
     /// What a node outside the [majority](crate::guide::failures#the-majority) does. Unset or `true`, it refuses to
@@ -76,6 +79,8 @@ pub struct HistoryConfig {
     pub(crate) rules: Rules,
     #[serde(skip)]
     pub(crate) merge_rules: MergeRules,
+    #[serde(skip)]
+    is_timeout_set: IsSet,
 }
 
 output::serialize_options! {
@@ -92,7 +97,7 @@ output::serialize_options! {
         require_majority,
     },
     unset: require_majority,
-    skip: rules, merge_rules
+    skip: rules, merge_rules, is_timeout_set
 }
 
 impl Default for HistoryConfig {
@@ -106,10 +111,11 @@ impl Default for HistoryConfig {
             replicas: 2,
             expected_nodes: None,
             idempotency_window: Duration::from_secs(120),
-            timeout: Duration::from_secs(10),
+            timeout: TIMEOUT,
             require_majority: None,
             rules: Rules::all(),
             merge_rules: MergeRules::all(),
+            is_timeout_set: IsSet(false),
         }
     }
 }
@@ -137,7 +143,6 @@ setters! {
     replicas: usize,
     expected_nodes: Option<usize>,
     idempotency_window: Duration,
-    timeout: Duration,
 }
 
 impl HistoryConfig {
@@ -150,6 +155,18 @@ impl HistoryConfig {
     #[must_use]
     pub fn require_majority(self, require_majority: bool) -> Self {
         Self { require_majority: Some(require_majority), ..self }
+    }
+
+    /// Sets [this option](Self#structfield.timeout).
+    #[must_use]
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout, is_timeout_set: IsSet(true), ..self }
+    }
+
+    /// Raises the default `timeout` to that of two calls to a cache on these links.
+    pub(super) fn adapt_to(&mut self, links: LinkTimes) {
+        let needed = links.call_timeout().saturating_mul(2).min(WRITER_TTL / 2);
+        self.is_timeout_set.raise_default(&mut self.timeout, TIMEOUT, needed);
     }
 
     /// Checks every option.

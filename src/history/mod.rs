@@ -44,8 +44,9 @@
 //! 3 s after silence (`ping_timeout`). Plain broadcasts do not wait for that.
 //!
 //! **Losing several nodes.** A group whose replicas are all absent is unavailable until their nodes return, restart or
-//! are [replaced](crate::guide::failures#recovering-without-a-majority), also with `expected_nodes`. Unless they have
-//! returned, it then continues empty. Calls fail with a retryable error meanwhile, and subscribers wait.
+//! are [replaced](crate::guide::failures#recovering-without-a-majority), also with `expected_nodes`. Only a majority
+//! accepts replacements by default. Unless the nodes have returned, it then continues empty. Calls fail with a
+//! retryable error meanwhile, and subscribers wait.
 //!
 //! # Removals
 //!
@@ -311,8 +312,9 @@ impl Muster {
     /// # Cancel safety
     /// This method is cancel safe: a call that is dropped opens nothing. It never waits, but may yield once.
     pub async fn history(&self, config: impl Into<HistoryConfig>) -> Result<History, HistoryError> {
-        let config = config.into();
+        let mut config = config.into();
         coop::spend_on_error(config.validate()).await?;
+        config.adapt_to(self.driver().link_access.times());
         let cache = self.cache(config.cache_config()).await?;
         let new = Arc::new(Shared::new(self.driver().clone(), cache.clone(), config.clone()));
         let shared = cache.attach(&new);

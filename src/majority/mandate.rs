@@ -1,4 +1,4 @@
-//! Remembers that the scope has continued as a replaced minority, for the layers with `require_majority(true)`.
+//! Remembers that the scope has continued as a replaced minority, for the layers that accept no replacements.
 //!
 //! A cache or a service that is first opened on such a side knows none of the absent nodes, so its own vote would make
 //! it the majority. The scope therefore stays provisional without a time limit, and its ballots tell new nodes so. That

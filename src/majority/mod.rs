@@ -78,8 +78,6 @@ use mandate::FormerVoters;
 pub(crate) use mandate::Mandate;
 pub(crate) use message::{Ballot, Departures};
 use message::{Proposal, Vote};
-#[cfg(feature = "cache")]
-pub(crate) use replacement::REPLACED_AFTER;
 use replacement::{PRESUMED_DEAD_AFTER, Replacement};
 pub(crate) use rules::{VoteMutation, VoteRules};
 use statements::Statements;
@@ -308,6 +306,11 @@ impl StableView {
         self.seen.is_agreed
     }
 
+    /// Returns `true` once this node has the voters of a cluster, which only nodes that were ready can have installed.
+    pub(crate) fn knows_cluster(&self) -> bool {
+        self.voters.term() > Term::ALONE
+    }
+
     /// Returns `false` while this node is still joining.
     pub(crate) fn was_agreed(&self) -> bool {
         self.was_agreed
@@ -427,7 +430,7 @@ impl StableView {
             self.changed_at = now;
         }
         if self.absent_voters().iter().any(|peer| self.is_member(peer)) {
-            self.replacement.handle_return();
+            self.replacement.cancel_countdown();
         }
         self.absences.forget_absences(|peer| self.seen.members.contains(peer));
         for peer in before.members.iter().filter(|peer| !self.seen.view.contains(*peer)) {
@@ -480,6 +483,13 @@ impl StableView {
         self.seen.is_agreed = false;
         self.absences.record(peer, Fate::Ended);
         self.advance(had_majority, now);
+    }
+
+    /// Runs the countdown of rule 6 for a majority that misses the owners of a partition. Returns `true` once it has
+    /// been at its former size for long enough. Call it after each [`StableView::handle_observation`].
+    #[cfg(feature = "cache")]
+    pub(crate) fn has_stayed_full(&mut self, is_full: bool, now: Duration) -> bool {
+        self.has_majority() && self.replacement.count_down(is_full, self.seen.is_agreed, now)
     }
 
     /// Starts a grace period for a peer that this node has never seen.
@@ -600,6 +610,9 @@ impl StableView {
         self.count_votes();
         self.has_had_vote = self.has_had_vote || self.is_voter();
         // Rule 6 applies only to a side that the vote has left a minority.
+        if had_majority != self.has_majority() {
+            self.replacement.cancel_countdown();
+        }
         self.continue_if_replaced();
         if self.former_shortfall().is_none() {
             self.former_voters = None;
@@ -736,7 +749,7 @@ impl StableView {
     /// Lets a minority continue once new nodes have replaced the missing ones (rule 6).
     fn continue_if_replaced(&mut self) {
         if self.has_majority() {
-            return self.replacement.handle_return();
+            return;
         }
         let has_majority_by_name =
             self.voters.shortfall(|voter| self.in_view(&voter.node).is_some()).is_none();

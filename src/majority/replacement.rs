@@ -1,4 +1,5 @@
-//! Decides when the minority side of a split *continues*: declares itself the majority, without an operator.
+//! Decides when the minority side of a split *continues*: declares itself the majority, without an operator. The
+//! scope's vote does that, and that of a cache or a service only with `accept_replacements`.
 //!
 //! The survivors of several crashes cannot tell themselves from the minority of a split. But a platform starts
 //! replacements where its control plane and its clients are, so a side that has been replaced is taken for the cluster.
@@ -9,7 +10,7 @@ use std::time::Duration;
 use crate::runtime::timing::earliest;
 
 /// How long a side must have been back at the size of the former cluster before it continues without the absent nodes.
-pub(crate) const REPLACED_AFTER: Duration = Duration::from_secs(60);
+const REPLACED_AFTER: Duration = Duration::from_secs(60);
 /// How long a minority allows for its absent nodes still running as the majority, on the other side of a split.
 pub(super) const PRESUMED_DEAD_AFTER: Duration = Duration::from_secs(3600);
 
@@ -17,7 +18,7 @@ pub(super) const PRESUMED_DEAD_AFTER: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug)]
 pub(super) struct Replacement {
     is_allowed: bool,
-    /// When this minority, back at its former size, continues.
+    /// When this side, back at its former size, continues without the absent nodes.
     continues_at: Option<Duration>,
     provisional_until: Duration,
 }
@@ -50,12 +51,7 @@ impl Replacement {
         is_agreed: bool,
         now: Duration,
     ) -> bool {
-        if !self.is_allowed || !has_former_size {
-            self.continues_at = None;
-        } else if is_agreed {
-            self.continues_at.get_or_insert(now.saturating_add(REPLACED_AFTER));
-        }
-        let is_replaced = self.continues_at.is_some_and(|at| at <= now);
+        let is_replaced = self.count_down(self.is_allowed && has_former_size, is_agreed, now);
         let has_outlasted =
             last_vanished.is_some_and(|since| since.saturating_add(PRESUMED_DEAD_AFTER) <= now);
         let continues = self.is_allowed && is_agreed && (is_replaced || has_outlasted);
@@ -66,8 +62,18 @@ impl Replacement {
         continues
     }
 
-    /// Cancels the countdown to continuing, because an absent voter has returned or this side is the majority again.
-    pub(super) fn handle_return(&mut self) {
+    /// Returns `true` once this side has had its former size for [`REPLACED_AFTER`], from when its members agreed.
+    pub(super) fn count_down(&mut self, has_former_size: bool, is_agreed: bool, now: Duration) -> bool {
+        if !has_former_size {
+            self.continues_at = None;
+        } else if is_agreed {
+            self.continues_at.get_or_insert(now.saturating_add(REPLACED_AFTER));
+        }
+        self.continues_at.is_some_and(|at| at <= now)
+    }
+
+    /// Cancels the countdown, because an absent voter has returned, or this side has lost or regained the majority.
+    pub(super) fn cancel_countdown(&mut self) {
         self.continues_at = None;
     }
 

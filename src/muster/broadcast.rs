@@ -257,8 +257,8 @@ impl Muster {
     ///
     /// * Its join returned before the broadcast began, and it has not left.
     /// * The sender's node is connected to the member's node when the broadcast starts. Broadcasts are not
-    ///   stored, so wait for [`until_ready`](Self::until_ready) first. A node whose seeds are silent fails
-    ///   the call with [`NoPeer`](BroadcastError::NoPeer), unless [`min_nodes`](crate::MusterBuilder::min_nodes) is 1.
+    ///   stored, so a new node's call waits for the nodes that its peers know. A node whose seeds are silent fails
+    ///   it with [`NoPeer`](BroadcastError::NoPeer), unless [`min_nodes`](crate::MusterBuilder::min_nodes) is 1.
     /// * Both nodes keep running, and the link between them survives. A link resumes without loss after a short
     ///   outage, but not after one that outlasts its timeouts (see
     ///   [`LinkConfig`](crate::transport::link::LinkConfig), in particular `reconnect_grace`), or a stall during

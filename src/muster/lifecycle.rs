@@ -223,10 +223,10 @@ impl Muster {
     /// still running, both sides accept writes**, and one side's lose when they meet.
     ///
     /// The call also lets this node serve if it has met only [older nodes](crate::guide::upgrade#older-clusters), and
-    /// ends its [wait for a first peer](crate::guide::operations#silent-seeds).
+    /// ends its [wait for a first peer, or for more seeds](crate::guide::operations#silent-seeds).
     ///
-    /// Without this call, the survivors wait until the absent nodes return, restart or are
-    /// [replaced](crate::guide::failures#recovering-without-a-majority). Unless its `require_majority` is `false`, a
+    /// Without this call, the survivors [wait](crate::guide::failures#recovering-without-a-majority) until the absent
+    /// nodes return or restart under their names. Unless its `require_majority` is `false`, a
     /// cache that is outside its majority meanwhile fails its calls with `NoQuorum`. It also fails
     /// [`safe_to_restart`](crate::Health::safe_to_restart), unless none of the survivors had it open, and so does a
     /// service. If the majority survives but all replicas of a partition have crashed, such a cache fails that

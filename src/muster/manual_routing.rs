@@ -34,7 +34,8 @@ impl Muster {
     /// send the message to [`Muster::flood_targets`]. A node may then receive it twice, so give messages an id.
     /// `examples/three_hops` is a complete program.
     ///
-    /// This method takes no lock. A stopped scope returns an empty flood list.
+    /// The result omits no node that the transport has reported. This method takes a lock only while a new link is
+    /// being set up. A stopped scope returns an empty flood list.
     ///
     /// # Examples
     /// ```
@@ -49,11 +50,13 @@ impl Muster {
     /// # }
     /// ```
     pub fn first_hop(&self, group: impl AsRef<[u8]>) -> FirstHop {
-        let choose = |published: &Published| match published.status {
-            Status::Ready => {
+        let unanswered = self.driver().unanswered_nodes();
+        let choose = |published: &Published| {
+            if published.status == Status::Ready && unanswered.is_empty() {
                 FirstHop::Router { node: published.router(group.as_ref()).node.clone(), hash: published.hash }
+            } else {
+                FirstHop::Flood(all_nodes(published, &unanswered))
             }
-            Status::Converging | Status::Rebalancing => FirstHop::Flood(all_nodes(published)),
         };
         self.read(choose).unwrap_or_else(|| FirstHop::Flood(Arc::new([])))
     }
@@ -92,7 +95,8 @@ impl Muster {
     /// A router can call this when [`Muster::targets`] fails. Its list lacks a node that only the caller can
     /// reach, so a flood by the caller is safer.
     pub fn flood_targets(&self) -> Arc<[NodeId]> {
-        self.read(all_nodes).unwrap_or_default()
+        let unanswered = self.driver().unanswered_nodes();
+        self.read(|published| all_nodes(published, &unanswered)).unwrap_or_default()
     }
 
     /// Returns the router of `group`, or the peers to flood. Prefer [`Muster::first_hop`], which also returns
@@ -133,7 +137,11 @@ impl Muster {
     /// # }
     /// ```
     pub fn router(&self, group: impl AsRef<[u8]>) -> Route {
-        self.running().map_or_else(|| Route::Flood(Arc::new([])), |driver| driver.node.router(group.as_ref()))
+        let Some(driver) = self.running() else { return Route::Flood(Arc::new([])) };
+        if driver.unanswered_nodes().is_empty() {
+            return driver.node.router(group.as_ref());
+        }
+        Route::Flood(self.flood_targets().iter().filter(|node| *node != self.node()).cloned().collect())
     }
 
     /// Returns the hash to send along with a manually routed message, for [`Muster::targets`].
@@ -179,7 +187,12 @@ impl Muster {
     }
 }
 
-fn all_nodes(published: &Published) -> Arc<[NodeId]> {
-    let peers = published.connected.iter().map(|connected| &connected.peer);
-    std::iter::once(&published.me).chain(peers).map(|peer| peer.node.clone()).collect()
+fn all_nodes(published: &Published, unanswered: &[NodeId]) -> Arc<[NodeId]> {
+    let peers = published.connected.iter().map(|connected| &connected.peer.node);
+    let is_new = |node: &&NodeId| !peers.clone().any(|peer| peer == *node);
+    std::iter::once(&published.me.node)
+        .chain(peers.clone())
+        .chain(unanswered.iter().filter(is_new))
+        .cloned()
+        .collect()
 }

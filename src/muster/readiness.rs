@@ -62,8 +62,8 @@ impl Muster {
     /// Waits until this node is [`Status::Ready`].
     ///
     /// `Ready` means that all nodes in this node's view agree on it. A node that every peer refuses does not
-    /// become ready. One that has no seed but itself is ready alone. One whose seeds are silent
-    /// [waits for a peer](crate::guide::operations#silent-seeds), unless
+    /// become ready. One whose seeds are silent [waits for them](crate::guide::operations#silent-seeds), and one
+    /// [without seeds](crate::guide::operations#a-node-without-seeds) may wait for a peer, unless
     /// [`min_nodes`](crate::MusterBuilder::min_nodes) is 1.
     ///
     /// # Errors

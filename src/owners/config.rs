@@ -20,6 +20,8 @@ pub struct ServiceConfig {
     pub(super) takeover_delay: Duration,
     pub(super) minority_grace: Duration,
     require_majority: Option<bool>,
+    /// The node's `accept_replacements`, once the service is served.
+    pub(crate) node_accepts_replacements: bool,
     pub(crate) rules: Rules,
 }
 
@@ -35,6 +37,7 @@ impl ServiceConfig {
             takeover_delay: Duration::from_secs(4),
             minority_grace: Duration::from_secs(10),
             require_majority: None,
+            node_accepts_replacements: false,
             rules: Rules::all(),
         }
     }
@@ -97,10 +100,10 @@ impl ServiceConfig {
 
     /// Sets what nodes outside the [majority](crate::guide::failures#the-majority) do.
     ///
-    /// By default they own nothing and refuse calls, until the absent nodes return, restart or are
-    /// [replaced](crate::guide::failures#recovering-without-a-majority). With `true` they never accept replacements, and
-    /// wait for [`Muster::accept_loss`](crate::Muster::accept_loss) instead. With `false` they take over all partitions
-    /// after `minority_grace`, so a partition can have an owner on each side of a split.
+    /// By default they own nothing and refuse calls, until the absent nodes return or restart, or until
+    /// [`Muster::accept_loss`](crate::Muster::accept_loss). `true` is the same, but ignores the node's
+    /// [`accept_replacements`](crate::Config#structfield.accept_replacements). With `false` they take over all
+    /// partitions after `minority_grace`, so a partition can have an owner on each side of a split.
     pub fn require_majority(self, require_majority: bool) -> Self {
         Self { require_majority: Some(require_majority), ..self }
     }
@@ -112,7 +115,7 @@ impl ServiceConfig {
 
     /// Returns `true` if a minority takes over once new nodes have replaced the absent ones.
     pub(super) fn accepts_replacements(&self) -> bool {
-        self.require_majority != Some(true)
+        self.require_majority.map_or(self.node_accepts_replacements, |is_required| !is_required)
     }
 
     /// Marks the options as those of actors, whose names are separate from those of partitioned services.

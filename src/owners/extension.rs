@@ -108,10 +108,7 @@ impl Services {
             if is_needed {
                 reasons.push(Reason::CacheNoSpareVoter { cache: name.control() });
             }
-            let awaits_scope = host.table.lock().awaits_scope();
-            if awaits_scope || (host.config.needs_majority() && host.roster.lock().is_minority()) {
-                reasons.push(Reason::ServiceMinority { service: name.text.to_string() });
-            }
+            reasons.extend(check_majority(host));
         }
     }
 
@@ -119,10 +116,11 @@ impl Services {
     /// spawns the service's tasks.
     pub(crate) fn serve<T: Tenant>(
         driver: &Arc<Driver>,
-        config: ServiceConfig,
+        mut config: ServiceConfig,
         create_tenant: impl FnOnce(Arc<Host>) -> T,
     ) -> Result<Serving, ServiceError> {
         config.validate()?;
+        config.node_accepts_replacements = driver.config.accept_replacements;
         let services = driver.extension::<Self>().ok_or(CacheError::Stopped)?;
         let caches = driver.extension::<Caches>().ok_or(CacheError::Stopped)?;
         let name = config.name.clone();
@@ -212,6 +210,13 @@ async fn say_farewell(host: &Arc<Host>) {
     answers.await;
 }
 
+/// Fails if the service lacks the majority that it requires.
+fn check_majority(host: &Host) -> Option<Reason> {
+    let awaits_scope = host.table.lock().awaits_scope();
+    let lacks_majority = awaits_scope || (host.config.needs_majority() && host.roster.lock().is_minority());
+    lacks_majority.then(|| Reason::ServiceMinority { service: host.config.name.text.to_string() })
+}
+
 impl Extension for Services {
     fn start(&self, driver: &Arc<Driver>) {
         let routes = self.routes.clone();
@@ -287,8 +292,17 @@ impl Extension for Services {
         match check {
             HealthCheck::Started => self.check_started(reasons),
             HealthCheck::SafeToRestart => self.check_restart(reasons),
-            HealthCheck::Serving | HealthCheck::Majority => {}
+            HealthCheck::Majority => {
+                reasons.extend(self.state.lock().hosts.values().filter_map(|host| check_majority(host)));
+            }
+            HealthCheck::Serving => {}
         }
+    }
+
+    fn awaited_nodes(&self) -> Vec<Peer> {
+        let state = self.state.lock();
+        let waiting = state.hosts.values().filter(|host| check_majority(host).is_some());
+        waiting.flat_map(|host| host.table.lock().facts().missing.clone()).collect()
     }
 
     fn awaits_own_vote(&self) -> bool {

@@ -15,6 +15,25 @@ use super::wire::{Answer, Contents, Control, Renewal, Status};
 use crate::requests::wire::encode;
 use crate::types::{NodeId, Peer};
 
+/// The time of a request.
+#[derive(Clone, Copy)]
+struct Asked {
+    at: Duration,
+    suspended: Duration,
+}
+
+impl Asked {
+    fn now(host: &Host) -> Self {
+        let at = host.driver.now();
+        Self { at, suspended: host.driver.suspensions.total(at) }
+    }
+
+    /// Returns the time from which the answer counts. It is earlier if the machine has been suspended meanwhile.
+    fn lease_start(self, host: &Host) -> Option<Duration> {
+        self.at.checked_sub(Self::now(host).suspended.saturating_sub(self.suspended))
+    }
+}
+
 /// Exchanges statuses with a member. Returns `true` if it has renewed this node's lease.
 pub(super) async fn ask(host: &Host, peer: &Peer, route: &Route) -> bool {
     if route.is_bridged() || host.driver.session(peer).is_none() {
@@ -30,22 +49,22 @@ pub(super) async fn ask(host: &Host, peer: &Peer, route: &Route) -> bool {
 
 async fn ask_whole(host: &Host, peer: &Peer) -> Reception {
     let (status, payload) = status_for(host, peer);
-    let asked = host.driver.now();
+    let asked = Asked::now(host);
     match host.ask_with(peer, &Control::Status(status.into()), &payload).await {
-        (Answer::Status(theirs), payload) => handle_whole(host, *theirs, &payload, Some(asked)),
+        (Answer::Status(theirs), payload) => handle_whole(host, *theirs, &payload, asked.lease_start(host)),
         _ => Reception::NoMember,
     }
 }
 
 async fn ask_short(host: &Host, peer: &Peer) -> Reception {
-    let asked = host.driver.now();
-    let Some((renewal, block)) = host.roster.lock().next_renewal(peer, asked) else {
+    let asked = Asked::now(host);
+    let Some((renewal, block)) = host.roster.lock().next_renewal(peer, asked.at) else {
         return Reception::NoMember;
     };
     // Never through a bridge, which the receiver would take for the sender.
     match host.ask_directly(peer, &Control::Renew(renewal), &block).await {
         (Answer::Renewed(theirs), block) if theirs.incarnation == peer.incarnation => {
-            handle_short(host, peer, theirs.contents, &block, Some(asked))
+            handle_short(host, peer, theirs.contents, &block, asked.lease_start(host))
         }
         (Answer::UnknownStatus, _) => Reception::UnknownStatus,
         _ => Reception::NoMember,

@@ -53,12 +53,15 @@ pub(super) struct Watcher {
     version: watch::Sender<u64>,
     /// The inputs of the last update, if it found the table at rest and changed nothing.
     at_rest: Option<Inputs>,
+    /// The time of the machine's suspensions that has been taken off the leases.
+    suspended: Duration,
 }
 
 impl Watcher {
     pub(super) fn new(host: Arc<Host>) -> Self {
         Self {
             placement: Placement::new(&host.config),
+            suspended: host.driver.suspensions.total(host.driver.now()),
             host,
             members: MemberRoutes::new(),
             informers: JoinSet::new(),
@@ -92,6 +95,7 @@ impl Watcher {
 
     /// Passes the current facts to the table, and acts on its decisions.
     fn update(&mut self, now: Duration) {
+        self.shorten_leases(now);
         let inputs = self.read_inputs(now);
         if self.at_rest.as_ref() == Some(&inputs) && self.extend_lease(now) {
             return;
@@ -128,6 +132,20 @@ impl Watcher {
             tracing::warn!(service, "no majority after minority_grace; taking over all partitions");
             host.roster.lock().give_up_absent(now);
         }
+    }
+
+    /// Takes a suspension of the machine off the leases, because the members' clocks have kept running.
+    fn shorten_leases(&mut self, now: Duration) {
+        let total = self.host.driver.suspensions.total(now);
+        let time = total.saturating_sub(std::mem::replace(&mut self.suspended, total));
+        if time.is_zero() {
+            return;
+        }
+        let mut roster = self.host.roster.lock();
+        roster.shorten_leases(time);
+        let lease_end = roster.lease_end();
+        drop(roster);
+        self.host.table.lock().handle_lease(lease_end);
     }
 
     /// Passes only the end of the lease to the table. Returns `false` if the time may have changed a fact.
@@ -232,7 +250,10 @@ impl Watcher {
         }
         // The scope's nodes do not agree on a view while a link is missing, so the members' agreement counts instead.
         let min_nodes = host.driver.config.min_nodes.unwrap_or(1);
-        let has_agreed = lacks_links && roster.is_agreed() && members.len() + 1 >= min_nodes;
+        let has_agreed = lacks_links
+            && roster.is_agreed()
+            && members.len() + 1 >= min_nodes
+            && !host.driver.awaits_seeds();
         let mut facts = MembershipFacts {
             members_hash: roster.hash(),
             complete: roster.is_complete(),
@@ -278,8 +299,8 @@ impl Watcher {
     }
 }
 
-/// Returns `true` if nodes outside the scope's view may serve. With `require_majority(true)`, that includes those which
-/// a replaced minority has given up.
+/// Returns `true` if nodes outside the scope's view may serve. Unless the service accepts replacements, that includes
+/// those which a replaced minority has given up.
 fn may_miss_owners(host: &Host) -> bool {
     let is_unvoted = || host.driver.view_and_side().1.mandate != Mandate::Voted;
     host.driver.misses_nodes() || (!host.config.accepts_replacements() && is_unvoted())

@@ -1,6 +1,7 @@
 //! The request of a removal, and its execution on one node.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::delivery::{ClosedReason, Gap, GapCause, SHARDS};
 use crate::driver::groups::HISTORY_PREFIX;
 use crate::driver::member::{Farewell, Member, Target};
+use crate::driver::registry::Registry;
 use crate::driver::{Driver, reentry};
 use crate::requests::wire;
 use crate::runtime::coop;
@@ -42,35 +44,110 @@ impl Action {
 
     /// Applies the action to this node's members of `selected`, and returns the number affected.
     pub(super) async fn apply(&self, driver: &Driver, closings: &Closings, selected: &Group) -> usize {
-        // These members feed the history's subscriptions, which would stall without them.
-        if selected.as_bytes().starts_with(HISTORY_PREFIX) {
-            return 0;
+        let mut count = 0;
+        let mut to_scan = Vec::new();
+        for member in selected_members(driver, selected) {
+            let step = self.begin(driver, &member, u64::MAX);
+            count += usize::from(step.is_affected);
+            to_scan.extend(step.to_scan);
+            for membership in &step.further {
+                end_membership(driver, membership, None);
+                coop::spend().await;
+            }
+            coop::spend().await;
         }
-        let members = driver.node.local_members(selected.as_bytes());
-        let members: Vec<Member> = members.iter().map(|member| member.handle.clone()).collect();
+        if !to_scan.is_empty() {
+            closings.end_memberships(driver, &to_scan).await;
+        }
+        count
+    }
+
+    /// Applies the action to one selected member. A `Leave` spares a membership from the generation `before` on.
+    fn begin(&self, driver: &Driver, member: &Member, before: u64) -> Step {
+        let number = member.id().number;
         match self {
-            Self::Leave(group) => leave(driver, &members, group).await,
-            Self::Close(farewell) => close(driver, closings, &members, farewell.as_ref()).await,
+            Self::Leave(group) => {
+                let membership = driver.registry.member(group, number).filter(|it| it.generation() < before);
+                Step { is_affected: membership.is_some_and(|it| leave(driver, &it)), ..Step::default() }
+            }
+            Self::Close(farewell) => {
+                // Read first: a subscriber that is told of its removal may drop some of its guards.
+                let to_scan = driver.registry.has_joined_as(number).then_some(number);
+                end_membership(driver, member, farewell.as_ref());
+                let mut further = Vec::new();
+                if let Some(inbox) = driver.registry.inbox(number) {
+                    // Closed before its groups are listed, so that it cannot join another afterwards.
+                    inbox.mailbox().close(ClosedReason::Removed);
+                    further.extend(
+                        inbox.groups().iter().filter_map(|group| driver.registry.member(group, number)),
+                    );
+                }
+                Step { is_affected: true, further, to_scan }
+            }
         }
     }
 }
 
-async fn leave(driver: &Driver, members: &[Member], group: &Group) -> usize {
-    let mut count = 0;
-    for member in members {
-        let number = member.id().number;
-        if let Some(membership) = driver.registry.member(group, number)
-            && driver.remove(&membership)
-        {
-            if driver.registry.inbox(number).is_none() {
-                close_mailbox(&membership);
-            }
-            tell(&membership);
-            count += 1;
-        }
-        coop::spend().await;
+/// The result of [`Action::begin`].
+#[derive(Default)]
+struct Step {
+    is_affected: bool,
+    /// The closed member's other memberships, which must be ended too.
+    further: Vec<Member>,
+    /// The member's number, if it may have memberships that only a scan of the registry finds.
+    to_scan: Option<u64>,
+}
+
+fn selected_members(driver: &Driver, selected: &Group) -> Vec<Member> {
+    // These members feed the history's subscriptions, which would stall without them.
+    if selected.as_bytes().starts_with(HISTORY_PREFIX) {
+        return Vec::new();
     }
-    count
+    driver.node.local_members(selected.as_bytes()).iter().map(|member| member.handle.clone()).collect()
+}
+
+/// Applies the removals that this node has missed. It does not yield, because they must precede a session's frames.
+#[derive(Default)]
+pub(super) struct Batch {
+    to_scan: BTreeSet<u64>,
+}
+
+impl Batch {
+    /// Applies a removal that was made `at` a time on the clock of the joins, to the members that had joined by then.
+    pub(super) fn apply(&mut self, driver: &Driver, action: &Action, selected: &Group, at: Duration) {
+        let before = Registry::generation_after(at);
+        for member in selected_members(driver, selected).iter().filter(|member| member.generation() < before)
+        {
+            let step = action.begin(driver, member, before);
+            self.to_scan.extend(step.to_scan);
+            for membership in &step.further {
+                end_membership(driver, membership, None);
+            }
+        }
+    }
+
+    pub(super) fn finish(self, driver: &Driver) {
+        if self.to_scan.is_empty() {
+            return;
+        }
+        for membership in
+            (0..SHARDS).flat_map(|shard| driver.registry.memberships_in_shard(shard, &self.to_scan))
+        {
+            end_membership(driver, &membership, None);
+        }
+    }
+}
+
+/// Returns `true` if the membership had not ended yet.
+fn leave(driver: &Driver, membership: &Member) -> bool {
+    if !driver.remove(membership) {
+        return false;
+    }
+    if driver.registry.inbox(membership.id().number).is_none() {
+        close_mailbox(membership);
+    }
+    tell(membership);
+    true
 }
 
 /// The closed members whose further memberships only a scan of the registry finds. Concurrent requests share one scan.
@@ -78,36 +155,6 @@ async fn leave(driver: &Driver, members: &[Member], group: &Group) -> usize {
 pub(super) struct Closings {
     numbers: Mutex<BTreeSet<u64>>,
     scan: tokio::sync::Mutex<()>,
-}
-
-async fn close(
-    driver: &Driver,
-    closings: &Closings,
-    members: &[Member],
-    farewell: Option<&Farewell>,
-) -> usize {
-    let mut to_scan = Vec::new();
-    for member in members {
-        let number = member.id().number;
-        // Read first: a subscriber that is told of its removal may drop some of its guards.
-        if driver.registry.has_joined_as(number) {
-            to_scan.push(number);
-        }
-        end_membership(driver, member, farewell).await;
-        if let Some(inbox) = driver.registry.inbox(number) {
-            // Closed before its groups are listed, so that it cannot join another afterwards.
-            inbox.mailbox().close(ClosedReason::Removed);
-            for group in inbox.groups() {
-                if let Some(membership) = driver.registry.member(&group, number) {
-                    end_membership(driver, &membership, None).await;
-                }
-            }
-        }
-    }
-    if !to_scan.is_empty() {
-        closings.end_memberships(driver, &to_scan).await;
-    }
-    members.len()
 }
 
 impl Closings {
@@ -121,7 +168,8 @@ impl Closings {
         let numbers = std::mem::take(&mut *self.numbers.lock());
         for shard in 0..SHARDS {
             for membership in driver.registry.memberships_in_shard(shard, &numbers) {
-                end_membership(driver, &membership, None).await;
+                end_membership(driver, &membership, None);
+                coop::spend().await;
             }
             if (shard + 1) % SHARDS_PER_TURN == 0 {
                 tokio::task::yield_now().await;
@@ -131,7 +179,7 @@ impl Closings {
 }
 
 /// Ends a membership, and closes the mailbox or the socket behind it.
-async fn end_membership(driver: &Driver, membership: &Member, farewell: Option<&Farewell>) {
+fn end_membership(driver: &Driver, membership: &Member, farewell: Option<&Farewell>) {
     close_mailbox(membership);
     if let Some(Target::Socket(socket)) = membership.target() {
         socket.close(farewell);
@@ -139,7 +187,6 @@ async fn end_membership(driver: &Driver, membership: &Member, farewell: Option<&
     if driver.remove(membership) {
         tell(membership);
     }
-    coop::spend().await;
 }
 
 fn close_mailbox(member: &Member) {

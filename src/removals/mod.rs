@@ -1,6 +1,10 @@
-//! Removes members on all nodes, by a request to the holders of the group that selects them.
+//! Removes members on all nodes, by a request to the holders of the group that selects them. It is kept for
+//! the nodes that do not confirm it.
 
 pub(crate) mod action;
+mod keeper;
+pub(crate) mod kept;
+mod vanished;
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -9,29 +13,35 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use self::action::{Action, Closings};
-use crate::driver::extension::Extension;
-use crate::driver::{Driver, missing};
+use self::keeper::Keeper;
+use self::kept::{Change, Missed};
+use crate::driver::extension::{Extension, HandOver, IncomingCall, Served};
+use crate::driver::{Driver, missing, random_seed};
 use crate::muster::Muster;
 use crate::requests::{self, Handler, Replies, Request, wire};
 use crate::runtime::coop;
 use crate::types::sort::sort;
-use crate::types::{Group, NameError, NodeId};
+use crate::types::{Group, NameError, NodeId, Peer};
+use crate::wire::calls::{Declined, Service};
 
 const HANDLER: &str = "muster.removals";
 
 /// The result of [`Muster::remove_members`] and [`Muster::close_members`].
 ///
-/// If both lists are empty, the removal has reached every node of the cluster. Otherwise repeat it later. A node that
-/// is [presumed dead](crate::guide::failures#missing-nodes) is not named. If it returns, it closes its WebSocket
-/// clients so that they are authorized again, and gives its other members a gap with the cause
-/// [`PresumedDead`](crate::GapCause::PresumedDead). Check the ban again after that gap.
+/// A node that is cut off carries the removal out when it returns, for the members that had joined before it. The
+/// caller's node and one peer keep it for that, and a drain passes it on. It precedes those nodes' later broadcasts.
+///
+/// They keep 1 MiB of removals, about 5,000, for an hour. A node that has missed others, or that was
+/// [presumed dead](crate::guide::failures#missing-nodes), closes its WebSocket clients so that they are authorized
+/// again, and gives its other members a gap with the cause [`PresumedDead`](crate::GapCause::PresumedDead). Check the
+/// ban again after that gap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Removal {
     /// The number of members that were removed or closed, on the nodes that answered.
     pub count: usize,
-    /// The nodes that may still have such members, sorted: they did not confirm within `rpc_timeout`, or have
-    /// [vanished](crate::guide::failures#missing-nodes). A stalled node may carry the removal out when it resumes.
+    /// The nodes that may have such members until they return, sorted: they did not confirm within `rpc_timeout`, or
+    /// have [vanished](crate::guide::failures#missing-nodes) and are not presumed dead.
     pub missing: Vec<NodeId>,
     /// Always empty, because every node that can join the cluster carries removals out.
     pub outdated: Vec<NodeId>,
@@ -149,15 +159,31 @@ async fn run(driver: &Arc<Driver>, selected: Group, action: Action) -> Result<Re
         return Err(RemovalError::Superseded);
     }
     let timeout = driver.config.rpc_timeout;
+    let keeper = driver.extension::<Removals>().and_then(Removals::keeper).ok_or(RemovalError::Stopped)?;
+    let (began, action) = (driver.now(), action.encode());
+    let change = Change::Apply { selected: selected.clone(), action: action.clone() };
+    let owed = keeper.refresh_vanished(driver);
+    let mut missed = Missed { id: random_seed(), age: Duration::ZERO, change, owed };
+    // Before the request, so that a node which returns meanwhile gets it.
+    keeper.keep(driver, missed.clone());
     let others = missing::begin_removal(driver, &selected);
-    let replies =
-        requests::request_holders(driver, &selected, others, HANDLER.into(), action.encode(), timeout);
-    let replies = replies.await.map_err(|_| RemovalError::Stopped)?;
+    let replies = requests::request_holders(driver, &selected, others, HANDLER.into(), action, timeout);
+    let removal = summarize(replies.await.map_err(|_| RemovalError::Stopped)?);
+    missed.owed.extend(keeper.refresh_vanished(driver));
+    missed.owed.extend(removal.missing.iter().filter(|node| **node != driver.node.me().node).cloned());
+    if !missed.owed.is_empty() {
+        missed.age = driver.now().saturating_sub(began);
+        keeper.keep(driver, missed.clone());
+        if missed.owed.iter().any(|node| driver.session_with(node).is_some()) {
+            keeper.deliver(driver);
+        }
+        keeper::copy_to_peers(driver, &[missed], 1).await;
+    }
     // A node that stops loses its peers, so the result could look complete.
     if driver.is_stopped() {
         return Err(RemovalError::Interrupted);
     }
-    Ok(summarize(replies))
+    Ok(removal)
 }
 
 fn summarize(Replies { replies, failed }: Replies) -> Removal {
@@ -175,7 +201,27 @@ fn summarize(Replies { replies, failed }: Replies) -> Removal {
 
 /// Serves removals for as long as the scope runs.
 #[derive(Default)]
-pub(crate) struct Removals(OnceLock<Handler>);
+pub(crate) struct Removals(OnceLock<Running>);
+
+struct Running {
+    scope: Weak<Driver>,
+    keeper: Arc<Keeper>,
+    _handler: Handler,
+}
+
+impl Removals {
+    fn keeper(&self) -> Option<&Arc<Keeper>> {
+        self.0.get().map(|running| &running.keeper)
+    }
+
+    fn with_scope(&self, act: impl FnOnce(&Arc<Keeper>, &Arc<Driver>)) {
+        if let Some(running) = self.0.get()
+            && let Some(driver) = running.scope.upgrade()
+        {
+            act(&running.keeper, &driver);
+        }
+    }
+}
 
 impl Extension for Removals {
     fn start(&self, driver: &Arc<Driver>) {
@@ -187,8 +233,47 @@ impl Extension for Removals {
             async { reply.await.unwrap_or_default() }
         };
         if let Ok(handler) = requests::serve(driver, HANDLER.into(), usize::MAX, handle) {
-            self.0.get_or_init(|| handler);
+            let keeper = Arc::new(Keeper::new(driver.carrier.max_frame()));
+            self.0.get_or_init(|| Running { scope: Arc::downgrade(driver), keeper, _handler: handler });
         }
+    }
+
+    fn presumed_dead(&self, driver: &Driver) {
+        if let Some(keeper) = self.keeper() {
+            keeper.handle_access_checked(driver);
+        }
+    }
+
+    fn missed_removals(&self, driver: &Driver, peer: &Peer) -> Option<Bytes> {
+        Some(self.keeper()?.introduce(driver, &peer.node))
+    }
+
+    fn apply_missed_removals(&self, driver: &Driver, removals: &[u8]) {
+        if let Some((keeper, all)) = self.keeper().zip(Missed::decode(removals)) {
+            keeper.receive(driver, all);
+        }
+    }
+
+    fn tick(&self, _driver: &Driver) {
+        self.with_scope(|keeper, driver| {
+            keeper.refresh_vanished(driver);
+            keeper.deliver(driver);
+        });
+    }
+
+    fn serve(&self, driver: &Arc<Driver>, call: &IncomingCall<'_>) -> Option<Served> {
+        let keeper = self.keeper().filter(|_| call.service == Service::Removals)?;
+        let Some(all) = Missed::decode(call.body) else { return Some(Served::Now(Err(Declined::Malformed))) };
+        keeper.receive(driver, all);
+        Some(Served::Now(Ok(Bytes::new())))
+    }
+
+    fn drain(&self, _driver: &Driver, _timeout: Duration) {
+        self.with_scope(Keeper::pass_on);
+    }
+
+    fn hand_over(&self, state: &mut HandOver) {
+        state.requests += usize::from(self.keeper().is_some_and(|keeper| keeper.is_passing_on()));
     }
 }
 

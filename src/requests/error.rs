@@ -102,7 +102,7 @@ pub enum RequestError {
     },
     /// This node [waits for a peer](crate::guide::operations#silent-seeds), so it cannot know which nodes have the
     /// group.
-    #[error("nothing was sent: no seed has answered, so this node waits for a peer; try again later")]
+    #[error("nothing was sent: too few seeds have answered, so this node waits for them; try again later")]
     NoPeer,
 }
 

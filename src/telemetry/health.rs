@@ -7,6 +7,7 @@ use serde::Serialize;
 use crate::driver::Driver;
 use crate::driver::extension::HealthCheck;
 use crate::driver::readiness::Reason;
+use crate::driver::reminder::reasons_to_wait;
 use crate::muster::Muster;
 use crate::node::Status;
 
@@ -50,8 +51,9 @@ pub struct Health {
     pub safe_to_restart: Check,
     /// For an alert. Fails while this node may be on the smaller side of a
     /// [network split](crate::guide::failures#the-majority), which the survivor of several crashes may also be.
-    /// It also fails while a history or an `Async` or `Sync` cache lacks the majority of its own nodes.
-    /// If the absent nodes will not return, call [`Muster::accept_loss`].
+    /// It also fails while a history, a service or an `Async` or `Sync` cache lacks the majority of its own nodes or
+    /// all owners of a partition, and while a new cluster lacks most of its seeds. The reasons name the absent nodes.
+    /// If those will not return, call [`Muster::accept_loss`].
     pub majority: Check,
 }
 
@@ -147,16 +149,12 @@ pub(crate) fn health(driver: &Driver) -> Health {
         started.push(Reason::ViewChange);
     }
     ask_extensions(driver, HealthCheck::SafeToRestart, &mut restart);
-    let mut majority = Vec::from_iter(driver.majority.minority());
-    if majority.is_empty() {
-        ask_extensions(driver, HealthCheck::Majority, &mut majority);
-    }
     Health {
         live: Check::new(Vec::new()),
         serving: Check::new(serving),
         started: Check::new(started),
         safe_to_restart: Check::new(restart),
-        majority: Check::new(majority),
+        majority: Check::new(reasons_to_wait(driver)),
     }
 }
 

@@ -23,6 +23,8 @@ fn sentence(reason: &Reason) -> String {
         | Reason::ViewChange
         | Reason::StartedAlone => return reason.to_string(),
         Reason::NoPeer => "no seed has answered, so this node waits for a peer",
+        Reason::TooFewSeeds { .. } => "too few seeds have answered for a new cluster",
+        Reason::AwaitsNodes { .. } => "some nodes are absent",
         Reason::Transport { problem } => match problem {
             Problem::Refused { .. } => "every peer that answered refused this node",
             Problem::Offline { .. } => "the transport is offline",

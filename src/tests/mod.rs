@@ -4,3 +4,5 @@ pub(crate) mod golden;
 #[cfg(feature = "cache")]
 mod ranks;
 pub(crate) mod size;
+#[cfg(feature = "cache")]
+mod suspensions;

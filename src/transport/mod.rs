@@ -435,8 +435,9 @@ impl Inbound {
         Self { singleton_timeout, ..self }
     }
 
-    /// Sets the scope's `min_nodes`, which decides whether silent seeds need a warning.
+    /// Sets the scope's `min_nodes`, without which the seeds are counted.
     pub(crate) fn with_min_nodes(self, min_nodes: Option<usize>) -> Self {
+        self.link_access.set_counts_seeds(min_nodes.is_none());
         Self { min_nodes, ..self }
     }
 

@@ -46,6 +46,8 @@ pub(crate) enum Service {
     Ballot = 14,
     /// A request to one of the application's handlers, with the time that the caller will wait.
     TimedRequests = 15,
+    /// Removals that the peer has missed, or is to keep for others. Needs the capability `release-0.3`.
+    Removals = 16,
 }
 
 /// The head of a call frame. The request or response itself is the frame's body.
@@ -91,6 +93,7 @@ impl Service {
             Self::Groups,
             Self::Ballot,
             Self::TimedRequests,
+            Self::Removals,
         ];
         all.into_iter().find(|service| *service as u8 == number)
     }

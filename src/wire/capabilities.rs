@@ -21,9 +21,11 @@ const PRESENCE: u32 = 14;
 /// The other bits of 0.2.0, which every peer must have. This node must send them all, because 0.2.0 refuses a peer that
 /// lacks one of the bits below 35, and stores no headers beside a peer that lacks that one.
 const REQUIRED: u64 = 0xF_FFFF_9EBF;
+/// The bit of everything that 0.3.0 has added.
+const RELEASE_0_3: u32 = 36;
 
 /// The bit of each capability, with its name in summaries and logs. Never reuse a bit.
-const NAMES: [(u32, &str); 33] = [
+const NAMES: [(u32, &str); 34] = [
     (0, "cache-skips-unknown"),
     (1, "floods-on-request"),
     (2, "selective-acks"),
@@ -57,6 +59,7 @@ const NAMES: [(u32, &str); 33] = [
     (33, "history-pages"),
     (34, "late-acks"),
     (35, "history-headers"),
+    (RELEASE_0_3, "release-0.3"),
 ];
 
 /// The protocol features that a node supports.
@@ -72,7 +75,7 @@ pub struct Capabilities(u64);
 impl Capabilities {
     /// Returns the capabilities of this release.
     pub fn current() -> Self {
-        Self(REQUIRED | (u64::from(cfg!(feature = "presence")) << PRESENCE))
+        Self(REQUIRED | (1 << RELEASE_0_3) | (u64::from(cfg!(feature = "presence")) << PRESENCE))
     }
 
     /// Returns true if the set has no capability.
@@ -89,6 +92,11 @@ impl Capabilities {
     /// Returns `true` if a peer with these capabilities may join.
     pub(crate) fn is_supported(self) -> bool {
         self.0 & REQUIRED == REQUIRED
+    }
+
+    /// Returns `true` if a peer with these capabilities knows the messages that 0.3.0 has added.
+    pub(crate) fn is_current(self) -> bool {
+        self.has(RELEASE_0_3)
     }
 
     #[cfg(feature = "presence")]
@@ -131,10 +139,10 @@ mod tests {
     #[test]
     #[cfg(feature = "presence")]
     fn golden_bytes_of_the_capabilities() {
-        assert_eq!(Capabilities::current().encode(), [191, 222, 255, 255, 15, 0, 0, 0][..]);
+        assert_eq!(Capabilities::current().encode(), [191, 222, 255, 255, 31, 0, 0, 0][..]);
         assert_eq!(
             serde_json::to_string(&Capabilities::current()).unwrap(),
-            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines","history-changes","cache-shrinks","cluster-ages","removals","actor-turns","zones","short-renewals","config-digests","history-ranks","actor-lists","history-pages","late-acks","history-headers"]"#
+            r#"["cache-skips-unknown","floods-on-request","selective-acks","annotated-batches","gap-reports","cache-heals","cache-expiry","cache-eviction","cache-commands","presence","keeps-order","cache-splits","cache-loads","history-edits","room-queries","group-lists","repeated-digests","numbered-gaps","voter-terms","deadlines","history-changes","cache-shrinks","cluster-ages","removals","actor-turns","zones","short-renewals","config-digests","history-ranks","actor-lists","history-pages","late-acks","history-headers","release-0.3"]"#
         );
     }
 

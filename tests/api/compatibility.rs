@@ -23,7 +23,7 @@ const DECLINED_AS_BUSY: [u8; 6] = [1, 0, 2, 3, 0, 0];
 const DECLINED_AS_UNKNOWN: [u8; 6] = [1, 0, 2, 3, 0, 1];
 const RELEASED_CAPABILITIES: u64 = 0xF_FFFF_DEBF;
 
-/// Returns the body of an answer with no zone, from a peer whose removals have left nobody out.
+/// Returns the body of an answer with no zone, from a peer whose removals have left no node out.
 fn introduction(capabilities: u64) -> Vec<u8> {
     [&capabilities.to_le_bytes()[..], &[0, 0]].concat()
 }

@@ -149,7 +149,7 @@ async fn a_join_in_progress_leaves_no_member_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unreachable_node_is_named_until_a_repeat_reaches_it() {
+async fn an_unreachable_node_is_named_until_it_returns() {
     let (network, nodes) = three_nodes().await;
     let [a, b, c] = &nodes;
     let _devices = [inbox_in(b, &["user"]).await, inbox_in(c, &["user"]).await];
@@ -162,7 +162,7 @@ async fn an_unreachable_node_is_named_until_a_repeat_reaches_it() {
     }
     network.heal_all();
     settle(&nodes).await;
-    assert_eq!(count_of_complete(a.close_members("user").await), 1);
+    assert_eq!((c.local_groups(), count_of_complete(a.close_members("user").await)), (vec![], 0));
 
     assert!(matches!(a.remove_members("user", "").await, Err(RemovalError::Name(_))));
     a.shutdown().await;

@@ -12,7 +12,7 @@ use crate::cluster::*;
 
 const MS: Duration = Duration::from_millis(1);
 
-// Catches: repeating an increment at the next primary, and planning one before earlier writes are applied.
+// Catches: executing an increment again at the next primary, and planning one before earlier writes are applied.
 #[tokio::test(start_paused = true)]
 async fn increments_are_counted_at_most_once_when_the_primary_is_killed() {
     for config in durable_configs() {
@@ -35,7 +35,11 @@ async fn increments_are_counted_at_most_once_when_the_primary_is_killed() {
         let unknown = errors.filter(|error| error.applied() == Applied::Unknown).count() as i64;
         assert_eq!(BTreeSet::from_iter(&counts).len(), counts.len(), "two increments returned one count");
         let (acknowledged, total) = (counts.len() as i64, others[0].increment("n", 0).await.unwrap());
-        assert!(acknowledged > 10 && unknown > 0, "{acknowledged} acknowledged, {unknown} unknown");
+        let is_strong = config.write_mode == muster_router::cache::WriteMode::Strong;
+        assert!(
+            if is_strong { acknowledged > 10 && unknown > 0 } else { acknowledged == 300 },
+            "{acknowledged} acknowledged, {unknown} unknown"
+        );
         assert!((acknowledged..=acknowledged + unknown).contains(&total), "{acknowledged} {unknown} {total}");
     }
 }

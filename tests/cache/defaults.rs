@@ -14,28 +14,38 @@ use crate::healing::losses;
 use crate::support::*;
 
 const SECOND: Duration = Duration::from_secs(1);
-const MILLI: Duration = Duration::from_millis(1);
-const KEYS: u32 = 300;
-const THREE: [&str; 3] = ["a", "b", "c"];
+pub(crate) const MILLI: Duration = Duration::from_millis(1);
+pub(crate) const KEYS: u32 = 300;
+pub(crate) const THREE: [&str; 3] = ["a", "b", "c"];
 const FIVE: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 /// Nodes on links with latency, which all have one cache open.
-struct Shop {
+pub(crate) struct Shop {
     network: Network,
     config: CacheConfig,
+    accepts_replacements: bool,
     nodes: Vec<Muster>,
-    all: Vec<Cache>,
+    pub(crate) all: Vec<Cache>,
 }
 
 impl Shop {
-    async fn start(names: &[&str]) -> Self {
+    pub(crate) async fn start(names: &[&str]) -> Self {
         Self::with(CacheConfig::new("shop"), names).await
     }
 
-    async fn with(config: CacheConfig, names: &[&str]) -> Self {
+    pub(crate) async fn with(config: CacheConfig, names: &[&str]) -> Self {
+        Self::new(config, false, names).await
+    }
+
+    /// Starts nodes with `accept_replacements`.
+    async fn accepting(config: CacheConfig, names: &[&str]) -> Self {
+        Self::new(config, true, names).await
+    }
+
+    async fn new(config: CacheConfig, accepts_replacements: bool, names: &[&str]) -> Self {
         let network = Network::with_seed(1);
         network.rule("*", "*", Fault::Delay(MILLI..2 * MILLI));
-        let mut shop = Self { network, config, nodes: Vec::new(), all: Vec::new() };
+        let mut shop = Self { network, config, accepts_replacements, nodes: Vec::new(), all: Vec::new() };
         shop.join(names).await;
         settled(&shop.nodes, &shop.all).await;
         shop
@@ -43,13 +53,14 @@ impl Shop {
 
     async fn join(&mut self, names: &[&str]) {
         for name in names {
-            let node = start(&self.network, name).await;
+            let builder = Muster::builder("rooms").accept_replacements(self.accepts_replacements);
+            let node = builder.transport(self.network.node(*name)).start().await.unwrap();
             self.all.push(open(&node, &self.config).await);
             self.nodes.push(node);
         }
     }
 
-    fn crash(&mut self, names: &[&str]) {
+    pub(crate) fn crash(&mut self, names: &[&str]) {
         for name in names {
             self.network.crash(name);
             remove_node(name, &mut self.nodes, &mut self.all);
@@ -73,13 +84,13 @@ impl Shop {
         heal(&self.network, &self.nodes, &self.all).await;
     }
 
-    fn table(&self, node: &str, namespace: &str) -> KeyValue<u32, i64> {
+    pub(crate) fn table(&self, node: &str, namespace: &str) -> KeyValue<u32, i64> {
         self.all.iter().find(|cache| name(cache) == node).unwrap().keyvalue(namespace).unwrap()
     }
 }
 
 /// Makes a call for each key at once.
-async fn each<T>(call: impl AsyncFn(u32) -> Result<T, CacheError>) -> Vec<Result<T, CacheError>> {
+pub(crate) async fn each<T>(call: impl AsyncFn(u32) -> Result<T, CacheError>) -> Vec<Result<T, CacheError>> {
     join_all((0..KEYS).map(|key| call(key))).await
 }
 
@@ -170,7 +181,7 @@ async fn a_minority_refuses_to_read_deleted_sessions_at_once() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_majority_grants_no_lock_that_only_the_minority_stores() {
-    let mut shop = Shop::start(&FIVE).await;
+    let mut shop = Shop::accepting(CacheConfig::new("shop"), &FIVE).await;
     let locks = shop.table("a", "locks");
     assert_eq!(lock_all(&locks).await.len(), KEYS as usize);
     shop.cut(&["d", "e"], &["a", "b", "c", "f"]);
@@ -190,7 +201,7 @@ async fn the_majority_grants_no_lock_that_only_the_minority_stores() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_split_that_moves_leaves_one_side_serving() {
     for (names, lost) in [(&THREE[..], 1), (&FIVE, 2)] {
-        let shop = Shop::start(names).await;
+        let shop = Shop::accepting(CacheConfig::new("shop"), names).await;
         let (stay, return_later) = names.split_at(names.len() - lost);
         shop.cut(stay, return_later);
         sleep(40 * SECOND).await;
@@ -210,7 +221,7 @@ async fn a_split_that_moves_leaves_one_side_serving() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_node_that_returns_replaces_no_owner() {
-    let mut shop = Shop::with(CacheConfig::new("shop").replicas(1), &FIVE).await;
+    let mut shop = Shop::accepting(CacheConfig::new("shop").replicas(1), &FIVE).await;
     shop.cut(&["e"], &FIVE[..4]);
     sleep(5 * SECOND).await;
     shop.nodes[0].accept_loss();
@@ -333,12 +344,50 @@ async fn nodes_that_restart_under_their_names_end_the_wait_at_once() {
     }
 }
 
+// Catches: a minority that an autoscaler refills, and that then grants the majority's locks.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn new_nodes_on_the_smaller_side_replace_none() {
+    let mut shop = Shop::with(CacheConfig::new("shop").partitions(16), &THREE).await;
+    shop.cut(&["c", "x", "y"], &["a", "b"]);
+    sleep(10 * SECOND).await;
+    shop.join(&["x", "y"]).await;
+    sleep(3700 * SECOND).await;
+    assert_eq!(lock_all(&shop.table("a", "locks")).await.len(), KEYS as usize);
+    for name in ["c", "x"] {
+        assert_eq!(lock_all(&shop.table(name, "locks")).await, BTreeSet::new());
+    }
+    let check = shop.nodes[2].health().majority.to_string();
+    assert!(check.contains("waiting for a, b") && check.contains("accept_loss"), "{check}");
+    shop.heal().await;
+    assert_eq!((shop.table("x", "locks").count().await, losses(&shop.all)), (Ok(KEYS.into()), 0));
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn after_several_crashes_new_nodes_wait_for_the_operator_and_name_the_absent_ones() {
+    for (names, crashed) in CRASHES {
+        let mut shop = Shop::start(names).await;
+        shop.crash(crashed);
+        sleep(40 * SECOND).await;
+        shop.join(&["x", "y"][..crashed.len()]).await;
+        sleep(180 * SECOND).await;
+        assert!(refused(&shop.table("x", "values")).await > 0, "{crashed:?} of {names:?}");
+        let check = shop.nodes[0].health().majority.to_string();
+        assert!(check.contains(&format!("waiting for {};", crashed.join(", "))), "{check}");
+        shop.nodes[0].accept_loss();
+        ready(&shop.all).await;
+        assert_eq!(refused(&shop.table("x", "values")).await, 0, "{crashed:?} of {names:?}");
+        assert!(shop.nodes.iter().all(|node| node.health().majority.ok));
+    }
+}
+
 // Catches: a majority that waits for good, or a new node that must take over and has never seen the owners.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
-async fn nodes_with_new_names_end_the_wait_after_a_minute() {
+async fn accepted_replacements_end_the_wait_after_a_minute() {
     for (names, crashed) in CRASHES {
-        let mut shop = Shop::start(names).await;
+        let mut shop = Shop::accepting(CacheConfig::new("shop"), names).await;
         lock_all(&shop.table("a", "locks")).await;
         shop.crash(crashed);
         sleep(40 * SECOND).await;
@@ -359,7 +408,7 @@ async fn nodes_with_new_names_end_the_wait_after_a_minute() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn replacements_count_although_a_rollout_then_stops_an_old_node() {
     for (stopped, continues) in [("a", true), ("z", false)] {
-        let mut shop = Shop::start(&["a", "b", "c", "x"]).await;
+        let mut shop = Shop::accepting(CacheConfig::new("shop"), &["a", "b", "c", "x"]).await;
         shop.crash(&["b", "c"]);
         sleep(10 * SECOND).await;
         shop.join(&["y", "z"]).await;
@@ -375,7 +424,7 @@ async fn replacements_count_although_a_rollout_then_stops_an_old_node() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn an_explicit_requirement_accepts_no_replacements_in_the_majority() {
-    let mut shop = Shop::with(CacheConfig::new("shop").require_majority(true), &FIVE).await;
+    let mut shop = Shop::accepting(CacheConfig::new("shop").require_majority(true), &FIVE).await;
     shop.crash(&["d", "e"]);
     shop.join(&["x", "y"]).await;
     sleep(180 * SECOND).await;
@@ -388,7 +437,7 @@ async fn an_explicit_requirement_accepts_no_replacements_in_the_majority() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_majority_of_the_old_names_continues_after_an_hour() {
-    let mut shop = Shop::with(CacheConfig::new("shop").partitions(16), &THREE).await;
+    let mut shop = Shop::accepting(CacheConfig::new("shop").partitions(16), &THREE).await;
     shop.crash(&["a", "b"]);
     sleep(10 * SECOND).await;
     shop.join(&["a"]).await;
@@ -405,7 +454,9 @@ async fn a_history_continues_a_minute_after_the_replacements() {
     use muster_router::history::HistoryConfig;
     for ((names, crashed), is_sized) in CRASHES.into_iter().zip([false, false, true, false]) {
         let config = HistoryConfig::new("rooms").expected_nodes(is_sized.then_some(names.len()));
-        let mut shop = Shop::with(CacheConfig::new("shop").partitions(1), names).await;
+        // A majority needs no option.
+        let is_minority = 2 * crashed.len() >= names.len();
+        let mut shop = Shop::new(CacheConfig::new("shop").partitions(1), is_minority, names).await;
         let open_all = async |shop: &Shop| {
             let opened = join_all(shop.nodes.iter().map(|node| node.history(config.clone()))).await;
             opened.into_iter().map(Result::unwrap).collect::<Vec<_>>()

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use muster_router::Muster;
 use muster_router::cache::{Cache, CacheError};
 use muster_router::transport::memory::{Fault, Network};
+use muster_router::{Config, Muster};
 use tokio::time::sleep;
 
 use crate::cluster::*;
@@ -15,12 +15,17 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// Starts nodes that cannot reach those in `beyond`.
 async fn start_apart(network: &Network, names: &[&str], beyond: &[&str]) -> Vec<Muster> {
+    start_with(&Config::default(), network, names, beyond).await
+}
+
+async fn start_with(config: &Config, network: &Network, names: &[&str], beyond: &[&str]) -> Vec<Muster> {
     let mut nodes = Vec::new();
     for name in names {
         for other in beyond {
             network.cut(name, other);
         }
-        let scope = Muster::builder("rooms").transport(network.node(*name)).min_nodes(2);
+        let scope =
+            Muster::builder("rooms").config(config.clone()).transport(network.node(*name)).min_nodes(2);
         nodes.push(scope.start().await.unwrap());
     }
     nodes
@@ -77,10 +82,13 @@ async fn the_older_cluster_keeps_serving_when_it_meets_the_minority_of_a_younger
 #[tokio::test(start_paused = true)]
 async fn the_older_majority_wins_after_its_minority_has_met_the_younger_cluster() {
     let config = config().partitions(8);
-    let (network, mut nodes, mut all) = three_nodes(&config).await;
+    let network = Network::new();
+    let accepting = Config::default().accept_replacements(true);
+    let mut nodes = start_with(&accepting, &network, &["a", "b", "c"], &[]).await;
+    let mut all = open_all(&nodes, &config).await;
     add_latency(&network);
     split(&network, &nodes, &["a", "b"], &["c"]).await;
-    nodes.extend(start_apart(&network, &["d", "e"], &["a", "b", "c"]).await);
+    nodes.extend(start_with(&accepting, &network, &["d", "e"], &["a", "b", "c"]).await);
     sleep(10 * SECOND).await;
     all.extend(open_all(&nodes[3..], &config).await);
     network.heal("c", "d");
@@ -160,7 +168,9 @@ async fn open_after_replacement(time: Duration) -> (Network, Vec<Muster>, Cache)
     sleep(time).await;
     assert!(nodes[0].health().majority.ok);
     nodes.push(start(&network, "f").await);
-    let cache = open(&nodes[5], &config().partitions(8).require_majority(true)).await;
+    let config = config().partitions(8).require_majority(true);
+    let cache = open(&nodes[5], &config).await;
+    open(&nodes[4], &config).await;
     assert_refuses_writes(&nodes[5], &cache).await;
     (network, nodes, cache)
 }
@@ -343,7 +353,8 @@ async fn a_node_whose_seeds_are_silent_accepts_no_publish_and_starts_no_actor() 
     }
 
     let network = Network::new();
-    let _a = start(&network, "a").await;
+    let a = start(&network, "a").await;
+    let _backup = a.history("rooms").await.unwrap();
     network.cut("a", "b");
     let b = start(&network, "b").await;
     let history = b.history("rooms").await.unwrap();

@@ -40,7 +40,7 @@ fn with_log(failure: &Failure) -> String {
 
 #[test]
 fn no_schedule_violates_a_guarantee() {
-    let reports = runner::sweep("cache::no_schedule", sized(60_000, 1_000_000), 1, |seed| {
+    let reports = runner::sweep("cache::no_schedule", sized(400_000, 1_000_000), 1, |seed| {
         options(draw_majority(draw_zones(seed)))
     });
     let mut tally = Tally::default();
@@ -212,6 +212,13 @@ fn a_write_needs_a_majority_of_the_owners_at_its_commit() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 fn late_acknowledgements_of_all_former_owners_commit_a_write() {
     run(&Options::of_seed(1_798_855_339).unshortened()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+// Catches: the refusal of a repeat, which is taken for proof that no earlier attempt was executed.
+#[test]
+fn a_repeat_that_is_refused_leaves_the_outcome_unknown() {
+    run(&Options::of_seed(600_000_001_799_512_260).unshortened())
+        .unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 // Catches: a final check that expects a provisional majority to purge the tombstones which a merge may still need.

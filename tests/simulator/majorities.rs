@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_router::cache::{CacheConfig, LossPolicy, Term};
-use muster_router::testing::cache::{Harness, KeyOp, Outcome, Rules, majority_of};
+use muster_router::testing::cache::{
+    Harness, KeyOp, Outcome, Rules, accepts_replacements, majority_of, with_replacements,
+};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 
@@ -57,6 +59,7 @@ fn split_twice(seed: u64, rules: Rules, require_majority: Option<bool>) -> Resul
     };
     let mut config = CacheConfig::new("majorities").partitions(4).loss_grace(ms(GRACE)).loss_policy(policy);
     config.require_majority = require_majority;
+    let config = with_replacements(config, accepts_replacements(seed));
     let mut cluster = Harness::new(nodes, config, rules, seed)?;
     apply(&mut cluster, 0, KeyOp::Put(0))?;
     let first = random.below(nodes);

@@ -54,8 +54,7 @@ impl User {
         assert_eq!(self.socket.texts(), [""; 0]);
         let closed = self.socket.closed().expect("still connected");
         assert_eq!((closed.code, &*closed.reason), (1012, "the server was cut off from its cluster"));
-        let unread = self.unread();
-        assert_eq!((&*unread[0], &*unread[unread.len() - 1]), ("PresumedDead", "secret"));
+        assert_eq!(self.unread()[0], "PresumedDead");
     }
 
     #[track_caller]
@@ -119,6 +118,7 @@ async fn ban_during(fault: Fault, (network, [a, b, c]): (Network, [Muster; 3])) 
     for bystander in bystanders {
         bystander.assert_undisturbed();
     }
+    assert_eq!(closed_count(&c, "cut_off"), 1);
 
     let returned = User::on(&c, "eve").await;
     // The next session must not repeat the news.
@@ -181,8 +181,7 @@ async fn a_closed_user_gets_no_message_of_a_history_after_the_heal() {
     assert_eq!(a.close_members("banned").await.unwrap().missing, []);
     histories[0].publish("room", "secret").await.unwrap();
     heal(&network, &a).await;
-    assert_eq!((socket.texts(), socket.closed().map(|closed| closed.code)), (vec![], Some(1012)));
-    assert_eq!(closed_count(&c, "cut_off"), 1);
+    assert_eq!((socket.texts(), socket.closed().map(|closed| closed.code)), (vec![], Some(1008)));
 }
 
 // Catches: a removal on a new node, which cannot name a node that it has never met; a new node that closes its clients

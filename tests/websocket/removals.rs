@@ -15,6 +15,7 @@ use crate::support::metric;
 #[tokio::test(start_paused = true)]
 async fn a_removal_ends_everything_at_once_however_far_behind_the_client_is() {
     let (_network, [a, b, _c]) = three_nodes(1).await;
+    let _backup = a.history("rooms").await.unwrap();
     let history = b.history("rooms").await.unwrap();
     let (mut peer, mut client) = Peer::joined(&default_sockets(&b), SMALL_BUFFER, &["user:7", "room"]).await;
     client.follow(&history, "room", Start::Now).await.unwrap();

@@ -53,8 +53,7 @@ impl Cache {
     ///
     /// # Errors
     /// * [`CacheError::Config`] if the cache is a bag.
-    /// * Otherwise the same errors as [`Cache::put`]. If the primary fails during the call, the operation is
-    ///   not repeated, and [`CacheError::applied`] is [`Applied::Unknown`].
+    /// * Otherwise the same errors as [`Cache::put`]. After [`Applied::Unknown`], the record may have been written.
     ///
     /// # Cancel safety
     /// This method is not cancel safe: if the future is dropped after its first poll, the write may or may

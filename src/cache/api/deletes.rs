@@ -14,8 +14,8 @@ impl Cache {
     /// Only the key field and the partition field of `record` are used. Deleting a missing key returns 0.
     ///
     /// # Errors
-    /// Returns [`CacheError::Uncounted`] if the delete was applied, but its count is unknown because a retry
-    /// may have run it twice. For any other [`CacheError`], [`CacheError::applied`] tells whether the delete
+    /// Returns [`CacheError::Uncounted`] if the delete was applied, but a retry beside a node of release 0.2.0 has
+    /// made its count unknown. For any other [`CacheError`], [`CacheError::applied`] tells whether the delete
     /// took effect.
     ///
     /// # Cancel safety

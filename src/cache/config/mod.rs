@@ -18,7 +18,8 @@ use super::operation::log::MergeRules;
 use super::partition::PartitionId;
 use super::pattern::{PatternError, RecordPattern};
 use super::term::{Record, Term};
-use crate::config::{ConfigError, at_most, input, output, within};
+use crate::config::link_defaults::{IsSet, LinkTimes};
+use crate::config::{Config, ConfigError, at_most, input, output, within};
 use crate::types::Peer;
 
 pub use modes::{LossPolicy, ReadMode, Table, WriteMode};
@@ -150,7 +151,8 @@ pub struct CacheConfig {
     pub transfer_rate: u64,
     /// The time limit for one operation, including forwarding and retries.
     ///
-    /// Range: 1 ms to 10 min. Default: 5 s.
+    /// Range: 1 ms to 10 min. Default: 5 s, or [more on slower
+    /// links](crate::guide::timeouts#defaults-that-follow-the-links), such as 7 s on NATS.
     #[serde(with = "input::duration")]
     pub operation_timeout: Duration,
     /// The maximum encoded size of a record, in bytes.
@@ -214,12 +216,12 @@ pub struct CacheConfig {
     /// What a node outside the [majority](crate::guide::failures#the-majority) does. A rolling restart can change it.
     ///
     /// * Unset, it refuses writes, and all reads but `Local` ones, with [`CacheError::NoQuorum`]. A network split then
-    ///   loses no acknowledged `Sync` write or atomic operation. The node continues when the absent nodes return, restart
-    ///   or are [replaced](crate::guide::failures#recovering-without-a-majority). A
+    ///   loses no acknowledged `Sync` write or atomic operation. The node continues when the absent nodes return or
+    ///   restart, or at [`Muster::accept_loss`](crate::Muster::accept_loss). A
     ///   [read lease](crate::guide::timeouts#the-read-lease) keeps a paused or cut-off node from serving stale reads
     ///   before it has noticed the fault.
-    /// * `true` is the same, but never accepts replacements. The node then waits for
-    ///   [`Muster::accept_loss`](crate::Muster::accept_loss).
+    /// * `true` is the same, but ignores the node's
+    ///   [`accept_replacements`](crate::Config#structfield.accept_replacements).
     /// * `false` lets it [keep serving](crate::guide::failures#letting-a-minority-serve), without a read lease. Use that
     ///   only for data that may be lost.
     ///
@@ -232,6 +234,11 @@ pub struct CacheConfig {
     /// disable one rule and check that the fault is detected.
     #[serde(skip)]
     pub(crate) merge_rules: MergeRules,
+    /// The node's `accept_replacements`, once the cache is open.
+    #[serde(skip)]
+    pub(crate) node_accepts_replacements: bool,
+    #[serde(skip)]
+    pub(crate) is_timeout_set: IsSet,
 }
 
 output::serialize_options! {
@@ -263,7 +270,7 @@ output::serialize_options! {
         require_majority,
     },
     unset: require_majority,
-    skip: merge_rules
+    skip: merge_rules, node_accepts_replacements, is_timeout_set
 }
 
 impl Default for CacheConfig {
@@ -284,7 +291,7 @@ impl Default for CacheConfig {
             loss_grace: Duration::from_secs(10),
             tombstone_ttl: Duration::from_secs(600),
             transfer_rate: 64 << 20,
-            operation_timeout: Duration::from_secs(5),
+            operation_timeout: OPERATION_TIMEOUT,
             max_record_len: 1 << 20,
             max_batch_records: 1 << 16,
             max_partition_bytes: 1 << 30,
@@ -295,6 +302,8 @@ impl Default for CacheConfig {
             max_memory: None,
             require_majority: None,
             merge_rules: MergeRules::all(),
+            node_accepts_replacements: false,
+            is_timeout_set: IsSet(false),
         }
     }
 }
@@ -309,6 +318,8 @@ const NODES: RangeInclusive<usize> = 1..=1024;
 const RECORD_LEN: RangeInclusive<usize> = 16..=64 << 20;
 const LOG_BYTES: RangeInclusive<usize> = 16..=1 << 30;
 const COUNT_LIMIT: RangeInclusive<usize> = 1..=1 << 20;
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_OPERATION_TIMEOUT: Duration = Duration::from_secs(600);
 const TEBIBYTE: u64 = 1 << 40;
 /// The bytes of replication state per partition that a node holds, apart from its data.
 pub(super) const PARTITION_BYTES: u64 = 6 << 10;
@@ -343,7 +354,6 @@ setters! {
     loss_grace: Duration,
     tombstone_ttl: Duration,
     transfer_rate: u64,
-    operation_timeout: Duration,
     max_record_len: usize,
     max_batch_records: usize,
     max_partition_bytes: u64,
@@ -369,6 +379,12 @@ impl CacheConfig {
     /// Creates a configuration with the given name and default options.
     pub fn new(name: impl Into<String>) -> Self {
         Self { name: name.into(), ..Self::default() }
+    }
+
+    /// Sets [`CacheConfig::operation_timeout`](CacheConfig#structfield.operation_timeout).
+    #[must_use]
+    pub fn operation_timeout(self, operation_timeout: Duration) -> Self {
+        Self { operation_timeout, is_timeout_set: IsSet(true), ..self }
     }
 
     /// Sets [`CacheConfig::require_majority`](CacheConfig#structfield.require_majority).
@@ -498,9 +514,31 @@ impl CacheConfig {
             .unwrap_or(self.write_mode != WriteMode::Strong && self.loss_policy != LossPolicy::AnySide)
     }
 
-    /// Returns `true` if a side continues once new nodes have replaced the absent ones.
-    pub(crate) fn accepts_replacements(&self) -> bool {
+    /// Returns `true` unless the options rule out that two sides continue one partition. A peer may accept replacements
+    /// although this node does not.
+    pub(crate) fn may_have_rivals(&self) -> bool {
         self.require_majority != Some(true)
+    }
+
+    /// Returns `true` if a minority continues once new nodes have replaced the absent ones.
+    pub(crate) fn accepts_replacements(&self) -> bool {
+        self.may_have_rivals() && (self.node_accepts_replacements || !self.needs_majority())
+    }
+
+    /// Returns `true` if the majority restarts a partition once new nodes have replaced its owners. A history's always
+    /// does, because its subscribers are told, and a heal appends the old messages.
+    pub(crate) fn accepts_replaced_owners(&self) -> bool {
+        let is_history = CacheKind::of(&self.name) == CacheKind::Logs;
+        self.awaits_absent_owners()
+            && self.may_have_rivals()
+            && (self.node_accepts_replacements || is_history)
+    }
+
+    /// Completes the options with what depends on the node that opens the cache.
+    pub(crate) fn adapt_to(&mut self, node: &Config, links: LinkTimes) {
+        self.node_accepts_replacements = node.accept_replacements;
+        let needed = links.call_timeout().min(MAX_OPERATION_TIMEOUT);
+        self.is_timeout_set.raise_default(&mut self.operation_timeout, OPERATION_TIMEOUT, needed);
     }
 
     /// Returns `true` if no grace period lets a partition continue without owners that may still be running.
@@ -653,6 +691,8 @@ impl CacheConfig {
             max_memory,
             require_majority,
             merge_rules: _,
+            node_accepts_replacements: _,
+            is_timeout_set: _,
         } = self;
         let pairs: [(&'static str, &dyn fmt::Debug, &dyn fmt::Debug); 25] = [
             ("name", name, &other.name),

@@ -163,9 +163,10 @@ pub enum ReadMode {
 /// The [majority](crate::guide::failures#the-majority) is counted among the nodes that have the cache open. For the
 /// loss policy, a node that has restarted under its name counts at once, and an absent node stops counting once all
 /// partitions have continued without it. A side that only these two rules make a majority serves, but loses to a true
-/// one. If half of the nodes crash at once and are replaced under other names, the survivors become the majority 60 s
-/// later; `AnySide` does not wait for that. Under any policy, a minority does not continue a partition if it has
-/// learned that the majority has continued it without the minority, because its writes would then win the merge.
+/// one. If half of the nodes crash at once, the survivors wait to
+/// [recover](crate::guide::failures#recovering-without-a-majority), except with `AnySide`. Under any policy, a minority
+/// does not continue a partition if it has learned that the majority has continued it without the minority, because its
+/// writes would then win the merge.
 ///
 /// A partition continues with the most advanced remaining replica, or empty. Its new primary emits
 /// [`DataLoss`](crate::cache::CacheEvent::DataLoss), logs a warning and counts it in `CacheStats::data_losses`. If the
@@ -179,12 +180,12 @@ pub enum ReadMode {
 #[non_exhaustive]
 pub enum LossPolicy {
     /// `Wait` if the cache is `Strong`, `min_copies` is above 1 or `expected_nodes` is set. Otherwise it continues once
-    /// each missing owner has restarted, has closed the cache, or has been
-    /// [replaced](crate::guide::failures#recovering-without-a-majority).
+    /// each missing owner has restarted or closed the cache. With `require_majority(false)`, a cache that does not
+    /// `Wait` follows `Majority`.
     ///
-    /// An owner counts as replaced once new nodes have kept the cache at its size from before the fault for 60 s. The
-    /// nodes that saw the owner go count that time. With `require_majority(true)`, no owner counts as replaced. With
-    /// `require_majority(false)`, a cache that does not `Wait` follows `Majority`.
+    /// With the node's [`accept_replacements`](crate::Config#structfield.accept_replacements), it also continues
+    /// once new nodes have kept the cache at its size from before the fault for 60 s, unless `require_majority` is
+    /// `true`. The nodes that saw the owner go count that time.
     ///
     /// Unless the cache is `Strong`, the wait ends when a remaining owner drains and the missing ones have all
     /// restarted or closed the cache, because that owner's replica would be lost too.

@@ -43,7 +43,7 @@ impl Health {
             HealthCheck::Serving => check_options(driver, hosted),
             HealthCheck::Started => check_started(driver, hosted),
             HealthCheck::SafeToRestart => check_restart(driver, hosted),
-            HealthCheck::Majority => check_majority(hosted),
+            HealthCheck::Majority => check_majority(hosted).or_else(|| check_owners(hosted)),
         }
     }
 }
@@ -81,7 +81,7 @@ fn check_majority(hosted: &HostedCache) -> Option<Reason> {
 /// Fails if some partition has none of its owners on this side of a network split.
 fn check_owners(hosted: &HostedCache) -> Option<Reason> {
     let orphaned: usize = hosted.inspect_all(|node| node.partitions_without_owners()).into_iter().sum();
-    if orphaned == 0 {
+    if orphaned == 0 || !hosted.config.needs_majority() {
         return None;
     }
     let partitions = u32::try_from(orphaned).unwrap_or(u32::MAX);

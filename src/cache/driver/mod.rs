@@ -32,10 +32,10 @@ use crate::cache::node::codec::body::Body;
 use crate::cache::node::codec::compression;
 use crate::cache::{CacheConfig, CacheError};
 use crate::config::{at_most, input};
+use crate::driver::Driver;
 use crate::driver::extension::{Extension, HandOver, HealthCheck};
 use crate::driver::readiness::Reason;
 use crate::driver::session::Session;
-use crate::driver::{Driver, random_seed};
 use crate::runtime::sync::{Mutex, RwLock};
 use crate::transport::{Frame, Lane};
 use crate::types::{Peer, VecMap};
@@ -127,8 +127,9 @@ impl Caches {
     pub(crate) fn open(
         &self,
         driver: &Arc<Driver>,
-        config: CacheConfig,
+        mut config: CacheConfig,
     ) -> Result<Arc<HostedCache>, CacheError> {
+        config.adapt_to(&driver.config, driver.link_access.times());
         let registry = self.registry.lock();
         if registry.stopped || driver.is_stopped() {
             return Err(CacheError::Stopped);
@@ -159,15 +160,7 @@ impl Caches {
         }
         let max_message = max_message_len(&config, driver.carrier.max_frame())?;
         let config = Arc::new(config);
-        let hosted = Arc::new(HostedCache::new(
-            config,
-            max_message,
-            self.renewer.clone(),
-            driver.node.me(),
-            random_seed(),
-            driver.now(),
-            driver.started_at(),
-        ));
+        let hosted = Arc::new(HostedCache::new(config, max_message, self.renewer.clone(), driver));
         let effects = hosted.open(driver, &registry.links);
         self.open.write().insert(hosted.config.name.clone(), hosted.clone());
         drop(registry);
@@ -255,7 +248,7 @@ impl Caches {
 
 impl Extension for Caches {
     fn peer_up(&self, driver: &Arc<Driver>, session: &Arc<Session>) {
-        let link = Arc::new(Outbound::new(session.zone().cloned()));
+        let link = Arc::new(Outbound::new(session.zone().cloned(), session.capabilities()));
         let sender = link.clone();
         let renewer = self.renewer.clone();
         renewer.update(driver, |renewals| renewals.handle_peer_up(&session.peer));
@@ -356,6 +349,14 @@ impl Extension for Caches {
         for hosted in self.all() {
             reasons.extend(hosted.health.check(driver, &hosted, check));
         }
+    }
+
+    fn awaited_nodes(&self) -> Vec<Peer> {
+        self.all()
+            .iter()
+            .flat_map(|hosted| hosted.inspect_all(|node| node.awaited_nodes()))
+            .flatten()
+            .collect()
     }
 
     fn awaits_own_vote(&self) -> bool {

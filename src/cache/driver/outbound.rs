@@ -12,13 +12,14 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::MAX_CACHES;
 use crate::cache::node::codec::body::BodyWriter;
-use crate::cache::node::{Message, codec};
+use crate::cache::node::{CacheNode, Message, codec};
 use crate::config::Zone;
 use crate::driver::Driver;
 use crate::driver::session::Session;
@@ -26,6 +27,7 @@ use crate::runtime::bounded_yield::BoundedYield;
 use crate::runtime::sync::Mutex;
 use crate::transport::{Frame, Lane, SendError};
 use crate::types::Peer;
+use crate::wire::capabilities::Capabilities;
 use crate::wire::{self, CacheHead};
 
 /// A frame accepts no more messages once it has reached this size.
@@ -66,6 +68,8 @@ struct Queue {
 pub(super) struct Outbound {
     /// The peer's zone, which each cache learns with the link.
     zone: Option<Zone>,
+    /// True if the peer is of release 0.2.0.
+    is_older: bool,
     control: Mutex<Queue>,
     bulk: Mutex<Queue>,
     /// True once the session has ended. A lane's flag stays locked while a flush passes its frames to the transport, so
@@ -93,12 +97,16 @@ impl Queue {
 }
 
 impl Outbound {
-    pub(super) fn new(zone: Option<Zone>) -> Self {
-        Self { zone, ..Self::default() }
+    pub(super) fn new(zone: Option<Zone>, capabilities: Capabilities) -> Self {
+        Self { zone, is_older: !capabilities.is_current(), ..Self::default() }
     }
 
-    pub(super) fn zone(&self) -> Option<&Zone> {
-        self.zone.as_ref()
+    /// Tells a shard that this link to `peer` is up.
+    pub(super) fn report_up(&self, node: &mut CacheNode, peer: &Peer, now: Duration) {
+        if self.is_older {
+            node.handle_older_release(peer);
+        }
+        node.handle_peer_up(peer, self.zone.as_ref(), now);
     }
 
     /// Returns the queue of a lane. Caches do not use the data lane.

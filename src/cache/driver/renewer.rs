@@ -39,10 +39,11 @@ impl Renewer {
         loop {
             self.until_needed(driver).await;
             let asked = driver.now();
+            let suspended = driver.suspensions.total(asked);
             // Any request would do. This one is small, and every release answers it without a task.
             let call = driver.call(peer, Service::Capabilities, Bytes::new(), driver.config.rpc_timeout);
             if Box::pin(call).await.is_ok() {
-                self.renewals.lock().handle_answer(peer, asked, terms);
+                self.renewals.lock().handle_answer(peer, asked + suspended, terms);
                 for hosted in driver.extension::<Caches>().map(Caches::all).unwrap_or_default() {
                     hosted.handle_renewal();
                 }

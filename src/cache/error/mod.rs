@@ -294,8 +294,8 @@ pub enum CacheError {
     Interrupted,
     /// A delete succeeded, but the number of records that it removed is unknown.
     ///
-    /// The delete was retried after a lost response or a change of primary, and the first attempt may already
-    /// have removed records. The records are gone, a session tracks the write as usual, and there is nothing
+    /// It occurs only beside a node of release 0.2.0, where a delete is executed again after a change of primary.
+    /// The records are gone, a session tracks the write as usual, and there is nothing
     /// to retry. If you do not need the count, treat this error as success ([`Applied::Yes`]).
     #[error(
         "the delete was applied, but a retry made its count unknown; at least {at_least} records were removed"
@@ -339,6 +339,14 @@ pub enum CacheError {
         /// The nodes that are too old.
         nodes: Vec<NodeId>,
     },
+    /// No other node of the cluster has ever opened the cache or history, so a `Sync` write would have no replica, and
+    /// a crash of this node would lose it.
+    #[error(
+        "no other node has opened this cache or history, so a write would have no replica; nothing was changed; \
+         open it on the other nodes too, or set replicas(1)"
+    )]
+    #[serde(skip)]
+    NoReplica,
 }
 
 /// Formats the failed partitions of a [`CacheError::Partial`] and the first of their errors.
@@ -404,6 +412,7 @@ impl CacheError {
             | CacheError::NotEnoughAcks { .. }
             | CacheError::NoQuorum { .. }
             | CacheError::NoConsensus { .. }
+            | CacheError::NoReplica
             | CacheError::Busy => true,
             CacheError::Partial { missing, .. } => missing.iter().all(|(_, error)| error.is_retryable()),
             CacheError::Batch { refused, failed, .. } => {
@@ -460,6 +469,7 @@ impl CacheError {
             | CacheError::NotActive { .. }
             | CacheError::NoQuorum { .. }
             | CacheError::NoConsensus { .. }
+            | CacheError::NoReplica
             | CacheError::WriteLost { .. }
             | CacheError::Partial { .. }
             | CacheError::Busy

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+#[cfg(feature = "consensus")]
 use crate::cache::config::WriteMode;
 #[cfg(feature = "consensus")]
 use crate::cache::consensus::{CopyMessage, Decided, SearchMessage, StrongContext, StrongReplica};
@@ -13,7 +14,7 @@ use crate::cache::error::CacheError;
 use crate::cache::operation::{Command, Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{
-    self, Config, Context, Coverage, EpochRank, OwnerState, ReplicaEffect, ReplicaMessage,
+    self, Config, Context, Coverage, EpochRank, OwnerState, ReplicaEffect, ReplicaMessage, Writer,
 };
 use crate::cache::store::Store;
 use crate::cache::term::Term;
@@ -399,20 +400,18 @@ impl Replica {
     }
 
     /// Starts a write as primary. Returns the reply if it is available at once. Otherwise the result follows as a
-    /// `ReplicaEffect::Written` with `ticket`.
+    /// `ReplicaEffect::Written` with the writer's ticket.
     pub(super) fn write(
         &mut self,
-        ticket: u64,
         op: WriteCommand,
-        mode: WriteMode,
-        deadline: Duration,
+        writer: Writer,
         context: InputContext<'_>,
     ) -> Result<Option<Reply>, CacheError> {
         match self {
-            Replica::Plain(replica) => replica.write(ticket, op, mode, deadline, context.base),
+            Replica::Plain(replica) => replica.write(&op, writer, context.base),
             #[cfg(feature = "consensus")]
             Replica::Strong(replica) => match context.strong() {
-                Some(ctx) => replica.write(ticket, op, deadline, ctx).map(|()| None),
+                Some(ctx) => replica.write(writer.ticket, op, writer.deadline, ctx).map(|()| None),
                 None => Err(CacheError::Stopped),
             },
         }

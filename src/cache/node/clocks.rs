@@ -174,10 +174,9 @@ fn for_each_record(message: &mut Message, visit: &mut impl FnMut(&mut Record)) {
 }
 
 impl Clocks {
-    /// Returns `None` if the peer's clock is not tracked. Otherwise returns the duration of the last exchange of
-    /// readings, which is `None` until the peer has answered.
-    pub(super) fn round_trip(&self, peer: &Peer) -> Option<Option<Duration>> {
-        self.by_peer.get(peer).map(|clock| clock.round_trip)
+    /// Returns the duration of the last exchange of readings with the peer, if there was one.
+    pub(super) fn round_trip(&self, peer: &Peer) -> Option<Duration> {
+        self.by_peer.get(peer)?.round_trip
     }
 
     /// Adds an entry for the peer's clock, so that `ask` requests its time.

@@ -6,6 +6,7 @@ use super::message::{CacheMessage, ForwardOptions};
 use super::tagged::Message;
 use crate::cache::operation::{Command, Operation, ReadCommand, WriteCommand};
 use crate::cache::partition::PartitionId;
+use crate::cache::replica::TrackedCall;
 use crate::cache::version::Epoch;
 use crate::transport::Lane;
 
@@ -24,18 +25,23 @@ pub(crate) struct ForwardCommand {
     /// then on the receiver's. Only the compact encoding carries it.
     #[serde(skip)]
     pub(crate) expires_us: Option<i64>,
+    /// Set for a tracked write. Only the compact encoding carries it.
+    #[serde(skip)]
+    pub(crate) call: Option<TrackedCall>,
 }
 
 impl ForwardCommand {
     /// The first byte of the message.
     pub(super) const TAG: u8 = 96;
 
-    /// Returns the message to send: a [`CacheMessage::Forward`] for a basic operation that does not expire.
+    /// Returns the message to send: a [`CacheMessage::Forward`] for a basic operation that neither expires nor is
+    /// tracked.
     pub(super) fn into_message(self) -> Message {
-        let operation = match (self.command, self.expires_us) {
-            (Command::Read(ReadCommand::Basic(read)), None) => Operation::Read(read),
-            (Command::Write(WriteCommand::Basic(write)), None) => Operation::Write(write),
-            (command, _) => return Message::Command(Self { command, ..self }),
+        let is_plain = self.expires_us.is_none() && self.call.is_none();
+        let operation = match self.command {
+            Command::Read(ReadCommand::Basic(read)) if is_plain => Operation::Read(read),
+            Command::Write(WriteCommand::Basic(write)) if is_plain => Operation::Write(write),
+            command => return Message::Command(Self { command, ..self }),
         };
         let Self { request, partition, options, epoch, .. } = self;
         CacheMessage::Forward { request, partition, operation, options, epoch }.into()

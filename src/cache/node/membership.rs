@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::any_replica::Replica;
 use super::briefings::{Briefing, Briefings};
+use super::first_backup::FirstBackup;
 use super::foundings::{Founding, Foundings, Ranks};
 use super::message::CacheMessage;
 use super::outbox::Outbox;
@@ -84,6 +85,7 @@ pub(super) struct Membership {
     foundings: Foundings,
     waivers: Waivers,
     replacements: Replacements,
+    first_backup: FirstBackup,
     told_configs: ToldConfigs,
     /// Set while an input awaits its refresh.
     refresh_due: Option<Duration>,
@@ -106,6 +108,7 @@ impl Membership {
             foundings: Foundings::default(),
             waivers: Waivers::default(),
             replacements: Replacements::default(),
+            first_backup: FirstBackup::new(config),
             told_configs: ToldConfigs::default(),
             refresh_due: None,
             participants: Participants::default(),
@@ -149,6 +152,13 @@ impl Membership {
         self.outvoted.as_ref()
     }
 
+    /// Returns `true` if `Sync` writes wait because no other node has the cache open.
+    pub(super) fn is_sole_opener(&self) -> bool {
+        self.participants.awaits_first_backup
+            && self.participants.complete
+            && self.participants.live.len() == 1
+    }
+
     /// Returns `true` if a former participant may still be running, and the loss policy has not given it up.
     pub(super) fn is_any_absent(&self) -> bool {
         self.stable.absent().any(|(peer, _)| !self.participants.departed.given_up.contains(peer))
@@ -176,8 +186,7 @@ impl Membership {
     pub(super) fn poll_timeout(&self) -> Option<Duration> {
         let handshakes = earliest(self.peers.next_wake(), self.foundings.poll_timeout());
         let delays = earliest(self.refresh_due, self.told_configs.poll_timeout());
-        let absences = earliest(self.stable.poll_timeout(), self.replacements.poll_timeout());
-        earliest(earliest(handshakes, delays), absences)
+        earliest(earliest(handshakes, delays), self.stable.poll_timeout())
     }
 
     /// Returns `true` if all partitions have got ahead of a younger cluster since the last refresh.
@@ -190,7 +199,7 @@ impl Membership {
     fn given_up(&self, now: Duration, settings: &Settings) -> VecSet<Peer> {
         let policy = settings.config.loss_policy;
         if settings.config.awaits_absent_owners() {
-            return self.replacements.replaced().cloned().collect();
+            return self.replacements.replaced().clone();
         }
         let mut given_up: VecSet<Peer> = self.stable.with_fate(Fate::GivenUp).cloned().collect();
         given_up.extend(self.waivers.waived().cloned());
@@ -289,10 +298,9 @@ impl Membership {
         self.peers.handle_not_open(from)
     }
 
-    /// Returns `true` if a timer of the handshakes or of the replacements has expired.
+    /// Returns `true` if a timer of the handshakes has expired.
     pub(super) fn handle_timeout(&mut self, now: Duration) -> bool {
-        let due = earliest(self.foundings.poll_timeout(), self.replacements.poll_timeout());
-        self.peers.handle_timeout(now) || due.is_some_and(|due| due <= now)
+        self.peers.handle_timeout(now) || self.foundings.poll_timeout().is_some_and(|due| due <= now)
     }
 
     /// Records that a link is down. Returns `true` if the handshake with the peer was complete.
@@ -399,6 +407,7 @@ impl Membership {
             is_confirmed = true;
         }
         self.observe_participants(&live, is_confirmed, ctx);
+        self.peers.prune_older_release(|peer| self.stable.absent().any(|(absent, _)| absent == peer));
         let participants = self.compute_participants(live, is_confirmed, ctx.settings, ctx.now);
         let outvoted = self.peers.outvoted();
         // A link alone is no change here, because the replicas learn of links through separate inputs.
@@ -465,11 +474,12 @@ impl Membership {
         if let Some(audience) = self.stable.poll_audience() {
             self.share_departures(&audience, ctx);
         }
-        if settings.config.awaits_absent_owners() && settings.config.accepts_replacements() {
+        if settings.config.accepts_replaced_owners() {
             let is_owner =
                 |peer: &Peer| ctx.replicas.configs().flat_map(Config::all_owners).any(|owner| owner == peer);
-            self.replacements.handle_members(&self.participants, live, &self.stable, is_owner, ctx.now);
+            self.replacements.handle_members(&self.participants, live, &mut self.stable, is_owner, ctx.now);
         }
+        self.first_backup.handle_members(&self.participants.live, live, &self.peers, &self.scope_side);
         self.waivers.handle_members(&self.stable, live);
         // A node counts for a waiver as soon as it is in the view, but is asked whom it misses only after its `Hello`.
         // A waiver in between would last, even if that node reaches the absent peers.
@@ -502,6 +512,7 @@ impl Membership {
             zones,
             complete: peers.is_complete(),
             confirmed,
+            awaits_first_backup: self.first_backup.is_awaited(peers),
             continues_after_loss: settings.config.continues_after_loss() && has_reached_all,
             continues_on_drain: settings.config.continues_on_drain() && has_reached_all,
             departed: self.compute_departed(settings, now),
@@ -574,7 +585,7 @@ impl Membership {
         let mut named: VecSet<Peer> = ctx.replicas.consensus_voters().into_iter().collect();
         named.extend(owners.filter(|owner| !self.peers.takes_part(owner)).cloned());
         // A node that joins during a split must remember its purges too, because it may be the one that merges.
-        if ctx.settings.config.accepts_replacements() {
+        if ctx.settings.config.may_have_rivals() {
             let given_up: Vec<&Peer> = self.stable.with_fate(Fate::GivenUp).collect();
             named.extend(given_up.into_iter().rev().take(MAX_NAMED_MISSING).cloned());
         }

@@ -39,7 +39,7 @@ use crate::cache::operation::log::eviction::{
 };
 use crate::cache::operation::{WriteCommand, WriteOp};
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::{Context, OwnerState};
+use crate::cache::replica::{Context, OwnerState, Writer};
 use crate::cache::term::Term;
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
@@ -606,9 +606,10 @@ impl Memory {
         let id = shared.next_id();
         let count = keys.len() as u64;
         let delete = WriteCommand::Basic(WriteOp::DeleteKeys(keys));
-        let result = shared.with_replica(index, now, |replica, context| {
-            replica.write(id, delete, WriteMode::Async, now.saturating_add(PRESSURE), context)
-        });
+        let deadline = now.saturating_add(PRESSURE);
+        let writer = Writer { ticket: id, mode: WriteMode::Async, deadline, call: None };
+        let result =
+            shared.with_replica(index, now, |replica, context| replica.write(delete, writer, context));
         if result.is_some_and(|result| result.is_ok()) {
             self.evicted += count;
         }

@@ -32,14 +32,14 @@
 //!   respond with a redirect. A primary that is handing over does so once its successor can serve.
 //! * **Every operation ends exactly once**, by its deadline, unless it is cancelled. While a partition has no
 //!   primary, its operations wait, and are retried with backoff and whenever the partition's state changes.
-//! * **A write that is not idempotent is executed at most once.** A lost response leaves a write in doubt.
-//!   The origin resends it to the same opening of the cache on the same primary, which deduplicates it by
-//!   request ID. If another node has taken over, an idempotent write is executed again there once its first
-//!   attempt has expired, and any other write fails with [`Applied::Unknown`](crate::cache::Applied::Unknown).
-//!   A repeated delete may not know how many records it removed; it then ends with
-//!   [`Uncounted`](crate::cache::CacheError::Uncounted) and its version.
-//! * **A primary that steps down** fails its unconfirmed writes with `NotEnoughAcks`. The origin retries the
-//!   idempotent ones at the next primary, and reports the error for the others.
+//! * **A write takes effect at most once.** A lost response leaves a write in doubt. The origin resends it to the same
+//!   opening of the cache on the same primary, which deduplicates it by request ID. If another node has taken over, the
+//!   origin *repeats* the write there once its first attempt has expired. That primary knows from its
+//!   [`CallResults`](super::replica::CallResults) whether its history has the call.
+//! * **A primary that steps down** fails its unconfirmed writes with `NotEnoughAcks`. The origin repeats them too.
+//!
+//! No call is tracked beside a node of release 0.2.0. A repeat is then executed again, so only idempotent writes are
+//! repeated, and a delete may end with [`Uncounted`](crate::cache::CacheError::Uncounted).
 //!
 //! A `Strong` cache never repeats a write at another primary, because that would break linearizability.
 //!
@@ -92,6 +92,7 @@ mod commands;
 mod deferred;
 mod effect;
 mod expiry;
+mod first_backup;
 mod first_epochs;
 mod foundings;
 mod history_usage;
@@ -131,9 +132,9 @@ pub(crate) use message::CacheMessage;
 pub(crate) use message::ForwardOptions;
 #[cfg(feature = "testing")]
 pub(crate) use peers::marked;
-pub(crate) use read_lease::{LeaseTerms, Renewals};
+pub(crate) use read_lease::{LeaseTerms, Renewals, needs_lease};
 pub(crate) use status::Availability;
-pub(crate) use tagged::{BallotMessage, Message, Output, PurgedMessage};
+pub(crate) use tagged::{BallotMessage, CallResultsMessage, Message, Output, PurgedMessage};
 
 use any_replica::Replica;
 use calls::Calls;
@@ -185,7 +186,7 @@ impl CacheNode {
         };
         let shared = Shared::new(settings, seed, now);
         Self {
-            calls: Calls::new(shared.replicas.len(), seed),
+            calls: Calls::new(&shared, seed),
             shared,
             server: Server::default(),
             expiry: Expiry::default(),
@@ -399,6 +400,13 @@ impl CacheNode {
         self.run_to_quiescence(now);
     }
 
+    /// Records that `peer` is of release 0.2.0, which knows no tracked calls. Call it right before
+    /// [`CacheNode::handle_peer_up`].
+    pub(crate) fn handle_older_release(&mut self, peer: &Peer) {
+        self.shared.membership.peers_mut().handle_older_release(peer);
+        self.calls.stop_tracking(&mut self.shared);
+    }
+
     /// Records the zone of this node, before its first view.
     pub(crate) fn set_zone(&mut self, zone: Option<&Zone>) {
         self.shared.membership.peers_mut().set_zone(zone);
@@ -460,11 +468,14 @@ impl CacheNode {
             }
             Message::Purged(body) => {
                 let PurgedMessage { partition, session, keys } = *body;
-                if self.shared.peers().session_up(from) == Some(session)
-                    && let Some(index) = self.shared.replicas.index_of(partition)
-                    && let Some(Replica::Plain(replica)) = self.shared.replicas.get_mut(index)
-                {
+                if let Some(replica) = self.snapshot_receiver(from, partition, session) {
                     replica.handle_purged_keys(from, keys);
+                }
+            }
+            Message::CallResults(body) => {
+                let CallResultsMessage { partition, session, results } = *body;
+                if let Some(replica) = self.snapshot_receiver(from, partition, session) {
+                    replica.handle_call_results(from, results, now);
                 }
             }
             Message::ConfigDigest(digest) => self.shared.membership.handle_digest(from, digest),
@@ -488,6 +499,24 @@ impl CacheNode {
                     self.run_to_quiescence(now);
                 }
             }
+        }
+    }
+
+    /// Returns the replica to which a message beside a snapshot's chunks is addressed, unless its session has ended.
+    fn snapshot_receiver(
+        &mut self,
+        from: &Peer,
+        partition: PartitionId,
+        session: u32,
+    ) -> Option<&mut super::replica::Replica> {
+        if self.shared.peers().session_up(from) != Some(session) {
+            return None;
+        }
+        let index = self.shared.replicas.index_of(partition)?;
+        match self.shared.replicas.get_mut(index)? {
+            Replica::Plain(replica) => Some(replica),
+            #[cfg(feature = "consensus")]
+            Replica::Strong(_) => None,
         }
     }
 
@@ -528,8 +557,15 @@ impl CacheNode {
             }
             CacheMessage::Forward { request, partition, operation, options, epoch } => {
                 let command = operation.into();
-                let forward =
-                    ForwardCommand { request, partition, command, options, epoch, expires_us: None };
+                let forward = ForwardCommand {
+                    request,
+                    partition,
+                    command,
+                    options,
+                    epoch,
+                    expires_us: None,
+                    call: None,
+                };
                 self.server.handle_forward(from, forward, now, &mut self.shared);
             }
             CacheMessage::Answer { request, attempt, result } => {
@@ -576,6 +612,12 @@ impl CacheNode {
     /// Handles new answers in the node's [`Renewals`].
     pub(crate) fn handle_renewal(&mut self) {
         self.shared.lease.handle_answers();
+    }
+
+    /// Records for how long the machine has been suspended so far, which the read lease counts too.
+    #[inline]
+    pub(crate) fn handle_suspensions(&mut self, total: Duration) {
+        self.shared.lease.handle_suspensions(total);
     }
 
     /// Extends the lease as far as `renewals` allow. Returns `true` if [`CacheNode::resume_operations`] must follow.
@@ -799,7 +841,12 @@ impl CacheNode {
     fn process_replica_effects(&mut self, index: usize, now: Duration) {
         while let Some(effect) = self.shared.replicas.get_mut(index).and_then(Replica::poll_effect) {
             match effect {
-                ReplicaEffect::Send { to, lane, message } => {
+                ReplicaEffect::Send { to, lane, mut message } => {
+                    if let ReplicaMessage::Append { calls, .. } = &mut message
+                        && self.shared.peers().is_of_older_release(&to)
+                    {
+                        calls.clear();
+                    }
                     if matches!(message, ReplicaMessage::SnapshotChunk { last: true, .. }) {
                         self.uses.forget_snapshot_receiver(index, &to);
                     }
@@ -815,6 +862,15 @@ impl CacheNode {
                         let partition = self.shared.replicas.partition_at(index);
                         let message = Box::new(PurgedMessage { partition, session, keys });
                         self.shared.send(to, Lane::Bulk, Message::Purged(message));
+                    }
+                }
+                ReplicaEffect::SendCallResults { to, results } => {
+                    if let Some(session) = self.shared.peers().session_up(&to)
+                        && !self.shared.peers().is_of_older_release(&to)
+                    {
+                        let partition = self.shared.replicas.partition_at(index);
+                        let message = Box::new(CallResultsMessage { partition, session, results });
+                        self.shared.send(to, Lane::Bulk, Message::CallResults(message));
                     }
                 }
                 #[cfg(feature = "consensus")]

@@ -11,6 +11,8 @@
 //!                                                    2 s
 //! ```
 //!
+//! The times of a lease include the machine's [suspensions](crate::runtime::suspensions).
+//!
 //! All shards of a node share the answers, in [`Renewals`]. Each shard counts its own voters, in a [`ReadLease`].
 //!
 //! # Invariants
@@ -39,7 +41,8 @@ const RENEW_FOR: Duration = Duration::from_secs(60);
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns `true` if the primary answers `command` from its records, without waiting for another owner.
-pub(super) fn needs_lease(command: &Command, write_mode: WriteMode, read_mode: ReadMode) -> bool {
+#[inline]
+pub(crate) fn needs_lease(command: &Command, write_mode: WriteMode, read_mode: ReadMode) -> bool {
     match command {
         Command::Read(_) => read_mode == ReadMode::Primary,
         Command::Write(write) => write_mode == WriteMode::Async && write.reads_store(),
@@ -108,6 +111,8 @@ pub(super) struct ReadLease {
     is_required: bool,
     /// `Duration::MAX` if no lease is required, or this node is a majority by itself.
     until: Duration,
+    /// The time by which the lease's clock is ahead of the operations'.
+    suspended: Duration,
     /// The peers that have briefed this shard on their current links.
     briefed_by: VecSet<Peer>,
     /// The answer count from which `until` was computed, or `None` if the voters or the briefings have changed since.
@@ -125,6 +130,7 @@ impl ReadLease {
         Self {
             is_required,
             until: Duration::MAX,
+            suspended: Duration::ZERO,
             briefed_by: VecSet::new(),
             computed_at: None,
             awaited: None,
@@ -133,7 +139,8 @@ impl ReadLease {
         }
     }
 
-    /// Returns `true` if the lease covers an operation that began at `start`. That is called only if the lease can end.
+    /// Returns `true` if the lease covers an operation that began at `start`, on the lease's clock. That is called only
+    /// if the lease can end.
     #[inline]
     pub(super) fn covers(&self, start: impl FnOnce() -> Duration) -> bool {
         self.until == Duration::MAX || start() < self.until
@@ -172,6 +179,7 @@ impl ReadLease {
     /// Like [`Self::covers`], but asks for an extension if it returns `false`.
     #[inline]
     pub(super) fn admit(&mut self, start: Duration) -> bool {
+        let start = start.saturating_add(self.suspended);
         if self.covers(|| start) {
             return true;
         }
@@ -179,6 +187,11 @@ impl ReadLease {
         self.is_in_use = true;
         self.is_update_due = true;
         false
+    }
+
+    #[inline]
+    pub(super) fn handle_suspensions(&mut self, total: Duration) {
+        self.suspended = total;
     }
 
     pub(super) fn handle_briefing(&mut self, from: &Peer) {

@@ -19,7 +19,7 @@ use crate::cache::config::ReadMode;
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::operation::{Command, ReadCommand, Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::{Coverage, Mutation};
+use crate::cache::replica::{Coverage, Mutation, TrackedCall, Writer};
 use crate::cache::version::{Epoch, Version};
 use crate::node::id_map::IdMap;
 use crate::types::{Peer, VecMap};
@@ -47,6 +47,7 @@ struct Envelope<'a> {
     is_late: bool,
     arrived_at: Duration,
     lacks_lease: bool,
+    call: Option<TrackedCall>,
 }
 
 /// The state of the operations that other nodes have forwarded to this shard.
@@ -156,7 +157,8 @@ impl Server {
         shared: &mut Shared,
     ) {
         let lacks_lease = lacks_lease(&forward, arrived_at, now, shared);
-        let ForwardCommand { request, partition, command: operation, options, epoch, expires_us } = forward;
+        let ForwardCommand { request, partition, command: operation, options, epoch, expires_us, call } =
+            forward;
         // Ignore a peer that has not opened the cache with matching options. The `Hello` exchange informs it
         // of a mismatch.
         if shared.peers().opening_of(from).is_none() {
@@ -193,6 +195,7 @@ impl Server {
                     is_late,
                     arrived_at,
                     lacks_lease,
+                    call,
                 };
                 if let Some(result) = self.serve_write(envelope, index, op, now, shared) {
                     answer(from, request, attempt, result, shared);
@@ -211,7 +214,7 @@ impl Server {
         now: Duration,
         shared: &mut Shared,
     ) -> Option<Result<Reply, CacheError>> {
-        let Envelope { from, request, options, epoch, is_late, arrived_at, lacks_lease } = envelope;
+        let Envelope { from, request, options, epoch, is_late, arrived_at, lacks_lease, call } = envelope;
         let partition = shared.replicas.partition_at(index);
         // Deduplicate before checking the role: a former primary must still report a write that it executed.
         let mut reply_cache = self.reply_caches.get_mut(from);
@@ -221,7 +224,9 @@ impl Server {
         let is_full = reply_cache
             .as_ref()
             .is_some_and(|replies| replies.executing() >= shared.settings.config.max_pending);
-        let found = reply_cache.map(|replies| replies.lookup(request, options.again, options.attempt));
+        // Another primary may have executed a repeat since this node answered it, which only the replica can tell.
+        let is_resend = options.again && !call.is_some_and(|call| call.is_repeat);
+        let found = reply_cache.map(|replies| replies.lookup(request, is_resend, options.attempt));
         match found.unwrap_or(Lookup::New) {
             Lookup::New => {}
             Lookup::InFlight => return None,
@@ -251,11 +256,10 @@ impl Server {
         let timeout = Duration::from_millis(options.patience_ms.into()).min(MAX_TIMEOUT);
         let deadline = now.saturating_add(timeout);
         let id = shared.next_id();
-        let mode = options.write_mode;
+        let writer = Writer { ticket: id, mode: options.write_mode, deadline, call };
         // Executing the read of a log again is safe, and its result would take memory from the messages.
         let retains_result = !matches!(&op, WriteCommand::Log(command) if command.is_read());
-        let begun = shared
-            .with_replica(index, now, |replica, context| replica.write(id, op, mode, deadline, context))?;
+        let begun = shared.with_replica(index, now, |replica, context| replica.write(op, writer, context))?;
         // Keep the result beyond the origin's deadline, which is later than ours by the reserve for the
         // response.
         let until = deadline.saturating_add(timeout / 4).saturating_add(Duration::from_secs(1));

@@ -39,6 +39,8 @@ pub(super) struct Shared {
     pub(super) lease: ReadLease,
     pub(super) first_epochs: FirstEpochs,
     loads: Loads,
+    /// A hash that differs between all nodes, and between the openings of the cache.
+    pub(super) own_seed: u64,
     /// The last ID assigned to a local or forwarded operation.
     last_id: u64,
 }
@@ -60,6 +62,7 @@ impl Shared {
             lease: ReadLease::new(false),
             first_epochs: FirstEpochs::new(own_seed),
             loads: Loads::new(own_seed),
+            own_seed,
             // IDs start at 16 times the opening time in microseconds. That counter grows faster than operations
             // arrive, so IDs never collide with those of an earlier opening.
             last_id: opened << 4,
@@ -80,6 +83,15 @@ impl Shared {
     #[inline]
     pub(super) fn context(&self, now: Duration) -> InputContext<'_> {
         self.replicas.context(self.settings.context(self.participants(), now))
+    }
+
+    /// Returns `true` if a new write gets a [`CallId`](crate::cache::replica::CallId). The commands of a history have
+    /// IDs of their own, and a `Strong` cache repeats no write.
+    #[inline]
+    pub(super) fn tracks_calls(&self) -> bool {
+        self.settings.kind == CacheKind::Records
+            && !self.settings.is_strong()
+            && !self.peers().has_older_release()
     }
 
     /// Returns whether `replica` has all `writes`, which a read must reflect. The result is that of the worst case

@@ -121,6 +121,22 @@ impl CacheNode {
             .count()
     }
 
+    /// Returns the absent nodes for which a minority waits, and the owners of the partitions that have none on this
+    /// side.
+    pub(crate) fn awaited_nodes(&self) -> VecSet<Peer> {
+        if !self.shared.settings.config.needs_majority() {
+            return VecSet::new();
+        }
+        let live = &self.shared.participants().live;
+        let orphans =
+            self.shared.replicas.configs().filter(|known| !known.owners.iter().any(|it| live.contains(it)));
+        let mut awaited: VecSet<Peer> = orphans.flat_map(|known| known.owners.iter().cloned()).collect();
+        if self.shortfall().is_some() {
+            awaited.extend(self.shared.membership.stable().absent().map(|(peer, _)| peer.clone()));
+        }
+        awaited
+    }
+
     /// Returns `true` if this node refuses `Sync` writes because too few nodes are on its side.
     #[cfg(all(feature = "history", feature = "websocket"))]
     pub(crate) fn lacks_majority(&self, now: Duration) -> bool {

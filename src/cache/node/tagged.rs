@@ -1,13 +1,13 @@
 //! All messages between shards, and the outputs that carry them.
 //!
-//! A [`CacheMessage`] begins with a tag from 0 to 8 or from 64 to 67. Any other [`Message`] is one tag byte followed by
-//! its postcard encoding. Never reuse a tag, nor the retired 68.
+//! A [`CacheMessage`] begins with a tag from 0 to 8, from 64 to 67, or 98. Any other [`Message`] is one tag byte
+//! followed by its postcard encoding. Never reuse a tag, nor the retired 68.
 
 use serde::{Deserialize, Serialize};
 
 use super::briefings::Briefing;
 use super::clocks::ClockMessage;
-use super::codec::{self, CodecError, compact};
+use super::codec::{self, CodecError, compact, tracked};
 use super::commands::ForwardCommand;
 use super::effect::CacheEffect;
 use super::foundings::Founding;
@@ -18,7 +18,7 @@ use super::strong::GroupMessage;
 use super::told_configs::ConfigDigest;
 use super::uses::Uses;
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::ReplicaMessage;
+use crate::cache::replica::{CallResults, ReplicaMessage};
 use crate::cache::store::PurgedKeys;
 use crate::cache::term::Reader;
 use crate::majority::{Ballot, Departures};
@@ -27,6 +27,7 @@ use crate::types::Peer;
 
 const BALLOT: u8 = 77;
 const PURGED: u8 = 79;
+const CALL_RESULTS: u8 = 97;
 
 /// The sender's departures, with the nodes of which it counts a majority in a split.
 /// Never reorder the fields.
@@ -45,6 +46,15 @@ pub(crate) struct PurgedMessage {
     pub(crate) keys: PurgedKeys,
 }
 
+/// The results of recent calls, for the receiver of a snapshot. Never reorder the fields.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct CallResultsMessage {
+    pub(crate) partition: PartitionId,
+    /// As in [`CacheMessage::Replica`].
+    pub(crate) session: u32,
+    pub(crate) results: CallResults,
+}
+
 /// Any message between the corresponding shards of two nodes.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(clippy::large_enum_variant, reason = "the large variants are the frequent ones")]
@@ -55,6 +65,7 @@ pub(crate) enum Message {
     Briefing(Box<Briefing>),
     Founding(Box<Founding>),
     Purged(Box<PurgedMessage>),
+    CallResults(Box<CallResultsMessage>),
     #[cfg(feature = "consensus")]
     Group(GroupMessage),
     /// A forwarded command. A lookup is encoded as the [`CacheMessage::Forward`] of a get.
@@ -84,6 +95,7 @@ impl Message {
             Message::Briefing(briefing) => codec::write_tagged(Briefing::TAG, briefing, out),
             Message::Founding(report) => codec::write_tagged(Founding::TAG, report, out),
             Message::Purged(keys) => codec::write_tagged(PURGED, keys, out),
+            Message::CallResults(results) => codec::write_tagged(CALL_RESULTS, results, out),
             Message::Clock(clock) => codec::write_tagged(ClockMessage::TAG, clock, out),
             Message::Evict(request) => codec::write_tagged(Evict::TAG, request, out),
             Message::ConfigDigest(digest) => codec::write_tagged(ConfigDigest::TAG, digest, out),
@@ -91,8 +103,8 @@ impl Message {
             Message::Trim(request) => codec::write_tagged(Trim::TAG, request, out),
             Message::Uses(report) => codec::write_tagged(Uses::TAG, report, out),
             Message::Command(forward) if compact::write_lookup(forward, out) => Ok(()),
-            Message::Command(forward @ ForwardCommand { expires_us: Some(expires), .. }) => {
-                compact::write_expiring(forward, *expires, out)
+            Message::Command(forward) if forward.expires_us.is_some() || forward.call.is_some() => {
+                compact::write_repeatable(forward, out)
             }
             Message::Command(forward) => codec::write_tagged(ForwardCommand::TAG, forward, out),
         }
@@ -104,6 +116,10 @@ impl Message {
             Some((&first, _)) if compact::begins_with(first) => {
                 let mut reader = Reader::new(bytes);
                 Ok((compact::read(&mut reader).map_err(codec::malformed)?, reader.rest()))
+            }
+            Some((&tracked::TAG, rest)) => tracked::read_append(rest),
+            Some((&CALL_RESULTS, rest)) => {
+                codec::read(rest).map(|(body, rest)| (Message::CallResults(body), rest))
             }
             Some((&ClockMessage::TAG, rest)) => {
                 codec::read(rest).map(|(body, rest)| (Message::Clock(body), rest))
@@ -163,7 +179,8 @@ impl Message {
             #[cfg(feature = "consensus")]
             Message::Group(_) => 0,
             Message::Command(forward) => forward.command.wire_len(),
-            Message::Clock(_)
+            Message::CallResults(_)
+            | Message::Clock(_)
             | Message::ConfigDigest(_)
             | Message::Evict(_)
             | Message::Purged(_)

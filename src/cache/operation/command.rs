@@ -15,7 +15,7 @@ use smallvec::{SmallVec, smallvec};
 
 use super::atomic::{CompareAndSet, Increment};
 use super::load::{Fill, LeaseAction, LeaseRequest};
-use super::log::{LogCommand, Tally};
+use super::log::{Action, LogCommand, Tally};
 use super::page::Page;
 use super::scope::{self, Key};
 use super::touch::Touch;
@@ -247,6 +247,20 @@ impl WriteCommand {
             | WriteCommand::Touch(_)
             | WriteCommand::Log(_)
             | WriteCommand::Fill(_) => true,
+        }
+    }
+
+    /// Returns `false` if a crash may take the command's effect unnoticed: it only deletes, reads or merges a log, or
+    /// stores a value that can be loaded again.
+    pub(crate) fn is_original(&self) -> bool {
+        match self {
+            WriteCommand::Basic(write) => matches!(write, WriteOp::Put(_)),
+            WriteCommand::Delete(_) | WriteCommand::Fill(_) => false,
+            WriteCommand::Log(command) => match command.action {
+                Action::Read(_) | Action::ReadAtMost { .. } | Action::Merge(_) => false,
+                Action::Append(_) | Action::AppendWithHeaders(_) | Action::Edit(..) => true,
+            },
+            WriteCommand::CompareAndSet(_) | WriteCommand::Increment(_) | WriteCommand::Touch(_) => true,
         }
     }
 

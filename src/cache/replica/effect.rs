@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::call_results::CallResults;
 use super::message::ReplicaMessage;
 #[cfg(feature = "consensus")]
 use crate::cache::consensus::{Change, CopyMessage, SearchMessage};
@@ -129,6 +130,8 @@ pub(crate) enum ReplicaEffect {
     },
     /// Send `keys` to the receiver of a snapshot, on the lane of its chunks.
     SendPurged { to: Peer, keys: PurgedKeys },
+    /// Send `results` likewise.
+    SendCallResults { to: Peer, results: CallResults },
     #[cfg(feature = "consensus")]
     Strong(StrongEffect),
     /// A write has finished. Emitted exactly once for each [`write`](super::Replica::write) that returned

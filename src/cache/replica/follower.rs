@@ -14,10 +14,11 @@
 
 use std::time::Duration;
 
+use super::call_results::AppendedCalls;
 use super::effect::Coverage;
 use super::log::Log;
 use super::message::{Config, ReplicaMessage, Writes, next_counter};
-use super::quorum::contains;
+use super::quorum::{contains, majority};
 use super::snapshot::IncomingSnapshot;
 use super::{Context, Mutation, Replica, Role};
 use crate::cache::store::{SnapshotHeader, Step, Store, Write};
@@ -64,6 +65,7 @@ pub(super) struct AppendArgs {
     pub(super) entries: Writes,
     pub(super) all_have: Option<Version>,
     pub(super) awaited: bool,
+    pub(super) calls: AppendedCalls,
 }
 
 /// The payload of a received [`ReplicaMessage::NewConfig`].
@@ -239,7 +241,7 @@ impl Replica {
     /// Applies the writes of an `Append`. Returns true if only the replica's position changed, so that the caller can
     /// skip `reconcile`.
     pub(super) fn on_append(&mut self, from: &Peer, args: AppendArgs, ctx: Context<'_>) -> bool {
-        let AppendArgs { epoch, prev, entries, all_have, awaited } = args;
+        let AppendArgs { epoch, prev, entries, all_have, awaited, calls } = args;
         if !self.accepts_from(from, &epoch, ctx) {
             return false;
         }
@@ -251,16 +253,14 @@ impl Replica {
                 return self.report_gap(from);
             }
             // The stream starts at the partition's first write, so an empty replica is complete.
-            self.store = Store::new(ctx.config);
-            self.log = Log::default();
+            self.drop_replica(ctx);
             self.whole = true;
-            self.outputs.mark_changed();
         }
         let Role::Following(following) = &mut self.role else { return false };
         let own = following.incoming.is_none();
-        let store = match &mut following.incoming {
-            Some(incoming) => &mut incoming.store,
-            None => &mut self.store,
+        let (store, call_results) = match &mut following.incoming {
+            Some(incoming) => (&mut incoming.store, &mut incoming.call_results),
+            None => (&mut self.store, &mut self.call_results),
         };
         if store.applied() != prev.as_ref() {
             if ctx.rules.breaks(Mutation::OutOfOrder) {
@@ -271,17 +271,28 @@ impl Replica {
             }
         }
         following.position_sent = false;
-        for (version, write) in entries {
+        for (index, (version, write)) in entries.into_iter().enumerate() {
             match apply_streamed(store, &following.lineage, &version, &write, ctx) {
-                Some(Step::Applied { .. }) if own => self.log.push(version, write, ctx.config.max_log_bytes),
-                Some(_) => {}
+                Some(Step::Applied { .. }) => {}
+                Some(Step::Duplicate) => continue,
                 None => return self.report_gap(from),
+            }
+            let call = calls.get(index).copied().flatten();
+            if let Some(call) = &call {
+                call_results.record(call, version.seq, ctx.now);
+            }
+            if own {
+                self.unanswered_from = None;
+                self.unconfirmed_from.get_or_insert(version.seq);
+                self.log.push(version, write, call, ctx.config.max_log_bytes);
             }
         }
         if all_have.is_some() && all_have != following.all_have {
             following.all_have = all_have.clone();
         }
         if own && let Some(all_have) = all_have {
+            self.unconfirmed_from =
+                self.unconfirmed_from.map(|from| from.max(all_have.seq.saturating_add(1)));
             self.purge_through(&all_have, ctx);
             self.make_room(0, ctx);
             self.log.evict_through(all_have.seq, Some(&epoch), ctx.config.max_log_bytes);
@@ -296,6 +307,21 @@ impl Replica {
             _ => self.acknowledge(from),
         }
         fast_path
+    }
+
+    /// Notes that all writes of this replica are committed, if it and its primary are a quorum of the owners. Call it
+    /// before a message changes the config.
+    #[inline]
+    pub(super) fn confirm_as_owner(&mut self, ctx: Context<'_>) {
+        let is_quorum = |config: &Config| {
+            let end = self.end();
+            let is_in_history =
+                end.is_some_and(|end| end.epoch == config.epoch) || end == config.base.as_ref();
+            majority(config.owners.len()) <= 2 && is_in_history && config.owners.contains(ctx.me)
+        };
+        if self.unconfirmed_from.is_some() && self.config().is_some_and(is_quorum) {
+            self.unconfirmed_from = None;
+        }
     }
 
     /// Handles a gap: drops any partial snapshot and reports the position, once per gap. Always returns

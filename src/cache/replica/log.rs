@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 
+use super::call_results::CallResult;
 use super::stream::SMALL_PARTITION_BYTES;
 use crate::cache::store::{Entry, Write};
 use crate::cache::term::Record;
@@ -26,6 +27,7 @@ const MIN_SHRUNK_CAPACITY: usize = 4;
 pub(super) struct LogEntry {
     pub(super) version: Version,
     pub(super) write: Write,
+    pub(super) call: Option<CallResult>,
     pub(super) bytes: usize,
 }
 
@@ -81,12 +83,18 @@ impl Log {
     }
 
     /// Appends a write, and evicts the oldest entries while the log exceeds `max_bytes`.
-    pub(super) fn push(&mut self, version: Version, mut write: Write, max_bytes: usize) {
+    pub(super) fn push(
+        &mut self,
+        version: Version,
+        mut write: Write,
+        call: Option<CallResult>,
+        max_bytes: usize,
+    ) {
         write.for_each_record(&mut Record::pack);
         let bytes = write_len(&write);
         self.bytes += bytes;
         self.keys += keys_in(&write);
-        self.entries.push_back(LogEntry { version, write, bytes });
+        self.entries.push_back(LogEntry { version, write, call, bytes });
         while self.bytes > max_bytes && self.entries.len() > 1 {
             self.evict_oldest();
         }

@@ -13,6 +13,9 @@
 //! * The primary with the higher epoch survives, and merges only while its config is effective. If both sides
 //!   have written a key, its write wins, and the loser is reported as [`CacheEvent::Conflict`]. Between two other
 //!   sides, the higher version wins.
+//! * A former primary that has acknowledged none of its divergent writes offers nothing, like a deposed leader in Raft.
+//!   Their callers may have repeated them at its successor, with other results. Nor does its follower, if the cache
+//!   needs a majority, unless it knows that a quorum of the owners has one of those writes.
 //! * Merged entries keep their versions, so merging is idempotent: a second replica from the same side
 //!   changes nothing.
 //! * A chunk is acknowledged only when a majority has all of the primary's writes up to its merge, because
@@ -304,8 +307,19 @@ impl Replica {
         if !self.whole {
             return self.send_position(from);
         }
-        if ctx.rules.breaks(Mutation::CopyNotOffered) {
-            return self.resync(from, ctx);
+        let common = self.store.lineage().common(self.end(), &lineage, end.as_ref());
+        let shared_seq = common.map_or(0, |common| common.seq);
+        let in_doubt_from =
+            self.unanswered_from.or(self.unconfirmed_from.filter(|_| ctx.config.needs_majority()));
+        let has_answered_none = in_doubt_from.is_some_and(|from| from <= shared_seq.saturating_add(1));
+        if (has_answered_none && ctx.kind == CacheKind::Records) || ctx.rules.breaks(Mutation::CopyNotOffered)
+        {
+            self.resync(from, ctx);
+            // Only a position ends the primary's merge, and a follower has just sent one.
+            if matches!(self.role, Role::Idle) {
+                self.send_position(from);
+            }
+            return;
         }
         let to = from.clone();
         let offer = OutgoingOffer { to, epoch, lineage, end, cursor: None, number: 0, last: false };

@@ -7,6 +7,7 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smallvec::SmallVec;
 
+use super::call_results::AppendedCalls;
 use crate::cache::store::{Entry, SnapshotHeader, Write};
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::types::Peer;
@@ -208,6 +209,9 @@ pub(crate) enum ReplicaMessage {
         /// True if the primary is waiting for the acknowledgement. Otherwise the follower may delay it and
         /// acknowledge several messages at once.
         awaited: bool,
+        /// The tracked calls of `entries`. They have an encoding of their own, which precedes the message.
+        #[serde(skip)]
+        calls: AppendedCalls,
     },
     /// Follower to primary: a cumulative acknowledgement.
     Ack {

@@ -87,16 +87,14 @@
 //!
 //! # Source files
 //! Each file gives its part of the argument in detail: `takeover` (starting an epoch), `primary` (serving and
-//! committing), `stream` and `snapshot` (replication), `follower` (fencing), `reconfigure` (owner changes,
-//! hand-over, purging tombstones), `orderly` (changes without a fault), `split` and `rank` (which side survives) and
-//! `merge`.
+//! committing), `writes` and `call_results` (executing a call once), `stream` and `snapshot` (replication), `follower`
+//! (fencing), `reconfigure` (owner changes, hand-over, purging tombstones), `orderly` (changes without a fault),
+//! `split` and `rank` (which side survives) and `merge`.
 
 use std::time::Duration;
 
-use super::config::{CacheConfig, WriteMode};
-use super::error::CacheError;
+use super::config::CacheConfig;
 use super::kind::CacheKind;
-use super::operation::{Reply, WriteCommand};
 use super::partition::PartitionId;
 use super::store::Store;
 use super::version::{Epoch, Version};
@@ -105,6 +103,7 @@ use crate::transport::Lane;
 use crate::types::{Peer, VecSet};
 
 mod budget;
+mod call_results;
 mod candidacy;
 mod deposal;
 mod effect;
@@ -129,11 +128,13 @@ mod takeover;
 mod tests;
 mod upkeep;
 mod waiters;
+mod writes;
 mod zones;
 
 pub(crate) use budget::Budget;
 #[cfg(feature = "consensus")]
 pub(crate) use budget::PacedSnapshot;
+pub(crate) use call_results::{AppendedCalls, CallId, CallResult, CallResults, Count, TrackedCall};
 use candidacy::{Candidacy, Nomination};
 #[cfg(feature = "consensus")]
 pub(crate) use effect::StrongEffect;
@@ -161,6 +162,7 @@ use split::Rivals;
 pub(crate) use split::check_majority;
 
 use takeover::{Inquiry, StalePromise};
+pub(crate) use writes::Writer;
 pub(crate) use zones::Zones;
 
 /// The node-wide state that a replica borrows for each input.
@@ -218,6 +220,13 @@ pub(crate) struct Replica {
     /// True if the replica is complete: it has every write of its history up to its last one.
     whole: bool,
     log: Log,
+    call_results: CallResults,
+    /// Set if all writes from this sequence number on are `Sync` writes that this node has logged as primary, and has
+    /// not acknowledged. Their callers may have repeated them elsewhere, so no merge may bring them back.
+    unanswered_from: Option<u64>,
+    /// The same for a follower, in a cache that needs a majority: it does not know that a quorum has the writes from
+    /// this number on. Those that were acknowledged are known to every later primary, unless a loss was accepted.
+    unconfirmed_from: Option<u64>,
     /// The fence: messages of an older epoch are rejected.
     promised: Option<Epoch>,
     known: Option<Box<KnownConfig>>,
@@ -250,6 +259,9 @@ impl Replica {
             store: Store::new(ctx.config),
             whole: false,
             log: Log::default(),
+            call_results: CallResults::default(),
+            unanswered_from: None,
+            unconfirmed_from: None,
             promised: None,
             known: None,
             role: Role::Idle,
@@ -395,10 +407,13 @@ impl Replica {
         if !message.is_bounded() {
             return;
         }
+        self.confirm_as_owner(ctx);
         let fast_path = match message {
-            M::Append { epoch, prev, entries, all_have, awaited } => {
-                self.on_append(from, follower::AppendArgs { epoch, prev, entries, all_have, awaited }, ctx)
-            }
+            M::Append { epoch, prev, entries, all_have, awaited, calls } => self.on_append(
+                from,
+                follower::AppendArgs { epoch, prev, entries, all_have, awaited, calls },
+                ctx,
+            ),
             M::Ack { epoch, end, whole } => self.on_ack(from, &epoch, end, whole, ctx),
             other => {
                 let before = self.config().map(|config| config.epoch.counter);
@@ -473,23 +488,6 @@ impl Replica {
     }
 
     // ---- commands
-
-    /// Applies a write as primary. Returns the reply if it is available at once. Otherwise the result follows
-    /// as [`ReplicaEffect::Written`], at `deadline` at the latest.
-    ///
-    /// # Errors
-    /// [`CacheError::NotActive`], [`CacheError::NoQuorum`], [`CacheError::TooLarge`], or an error of
-    /// [`WriteCommand::plan`]. The write has not been applied.
-    pub(crate) fn write(
-        &mut self,
-        ticket: u64,
-        op: impl Into<WriteCommand>,
-        mode: WriteMode,
-        deadline: Duration,
-        ctx: Context<'_>,
-    ) -> Result<Option<Reply>, CacheError> {
-        self.execute_write(ticket, &op.into(), mode, deadline, ctx)
-    }
 
     /// Cancels the reply for `ticket`. The write stays applied and is still replicated.
     pub(crate) fn forget(&mut self, ticket: u64) {
@@ -670,6 +668,9 @@ impl Replica {
     fn drop_replica(&mut self, ctx: Context<'_>) {
         self.store = Store::new(ctx.config);
         self.log = Log::default();
+        self.call_results = CallResults::default();
+        self.unanswered_from = None;
+        self.unconfirmed_from = None;
         self.whole = false;
         self.outputs.mark_changed();
     }

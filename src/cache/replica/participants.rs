@@ -25,6 +25,8 @@ pub(crate) struct Participants {
     pub(crate) complete: bool,
     /// True if every participant has reported the same participants.
     pub(crate) confirmed: bool,
+    /// True if a partition must get a backup before it accepts a `Sync` write.
+    pub(crate) awaits_first_backup: bool,
     /// True if the loss policy lets a partition continue without an operator.
     pub(crate) continues_after_loss: bool,
     /// True if a partition whose missing owners have all ended continues once a remaining one drains. Waiting for an

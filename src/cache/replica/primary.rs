@@ -1,4 +1,4 @@
-//! The primary of an epoch: it orders writes, counts cumulative acknowledgements, and commits by majority.
+//! The primary of an epoch: it counts cumulative acknowledgements, and commits [writes](super::writes) by majority.
 //!
 //! * **Serving** starts when the config becomes effective. In each preceding owner set a quorum must follow
 //!   the new epoch or be known to have ended, so that no older primary can reach a majority. And a
@@ -26,15 +26,12 @@ use super::merge::IncomingMerge;
 use super::message::{Config, ReplicaMessage};
 use super::quorum::{majority, quorum, with_epoch};
 use super::reconfigure::HandOver;
-use super::split::{Contest, check_majority};
-use super::stream::{Phase, Stream};
+use super::split::Contest;
+use super::stream::Stream;
 use super::waiters::{Waiter, Waiters};
 use super::{CacheEvent, Context, Mutation, Replica, ReplicaEffect, Role, Rules};
-use crate::cache::config::WriteMode;
 use crate::cache::error::CacheError;
-use crate::cache::operation::log::Tally;
-use crate::cache::operation::{Reply, WriteCommand};
-use crate::cache::store::{Step, Store, Write};
+use crate::cache::store::Store;
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::transport::Lane;
 use crate::types::{Peer, VecMap};
@@ -335,113 +332,7 @@ impl Replica {
         }
     }
 
-    // ---- writes
-
-    /// Applies a write as primary and starts to replicate it. Returns the reply at once for an `Async` write. Otherwise
-    /// returns `None`, and `ticket` is answered when the write is committed or fails.
-    pub(super) fn execute_write(
-        &mut self,
-        ticket: u64,
-        op: &WriteCommand,
-        mode: WriteMode,
-        deadline: Duration,
-        ctx: Context<'_>,
-    ) -> Result<Option<Reply>, CacheError> {
-        self.check_write(mode, ctx)?;
-        if self.store.tombstones() > 0 {
-            self.make_room(op.max_growth(), ctx);
-        }
-        op.check_capacity(&self.store, ctx.config)?;
-        let plan = op.plan(&self.store, ctx.config, ctx.now)?;
-        let mut removed = 0;
-        for write in plan.writes {
-            removed += self.log_write(write, ctx)?;
-        }
-        self.evict_replicated(ctx);
-        if let WriteCommand::Log(command) = op
-            && plan.tally != Tally::default()
-        {
-            let Tally { reappended, lost } = plan.tally;
-            self.emit(CacheEvent::LogMerged { group: command.log.clone().into(), reappended, lost });
-        }
-        let outcome = plan.outcome.unwrap_or_else(|| op.outcome(removed));
-        let version = self.end().cloned();
-        let at_once = mode == WriteMode::Async || ctx.rules.breaks(Mutation::AckBeforeMajority);
-        let reply = match (&mut self.role, version) {
-            (Role::Leading(leading), Some(version)) if !at_once => {
-                leading.waiters.push(Waiter { version, ticket, outcome, deadline });
-                None
-            }
-            (_, version) => Some(Reply { outcome, version }),
-        };
-        self.advance_replication(ctx);
-        Ok(reply)
-    }
-
-    /// Fails unless this node accepts operations as primary, and enough owners and nodes are present for a write in
-    /// `mode`.
-    fn check_write(&self, mode: WriteMode, ctx: Context<'_>) -> Result<(), CacheError> {
-        check_majority(ctx)?;
-        let leading = match &self.role {
-            Role::Leading(leading) if leading.accepts() => leading,
-            Role::Leading(_) | Role::Idle | Role::Following(_) => {
-                return Err(CacheError::NotActive { partition: self.id });
-            }
-        };
-        // An owner that has yet to confirm a new epoch still has its replica. The commit waits for it.
-        let count_owners = |counts: fn(&Stream) -> bool| {
-            let streams = leading.config.owners.iter().filter_map(|owner| leading.streams.get(owner));
-            1 + streams.filter(|stream| counts(stream)).count()
-        };
-        let got = count_owners(|stream| stream.whole);
-        let need = ctx.config.min_copies;
-        if got < need {
-            // After a hand-over or a reconnection, an owner's position arrives within a round trip.
-            let expected = count_owners(|stream| stream.whole || stream.phase == Phase::AwaitingPosition);
-            if expected < need {
-                return Err(CacheError::NoQuorum { got, need });
-            }
-            return Err(CacheError::NotActive { partition: self.id });
-        }
-        match check_expected_nodes(ctx) {
-            // A minority purges no tombstones, so `max_memory` can be kept only by refusing writes.
-            Err(error) if mode != WriteMode::Async || self.has_excess_tombstones(ctx) => Err(error),
-            _ => Ok(()),
-        }
-    }
-
-    /// Applies and logs the next write of the epoch. Returns the number of records removed.
-    pub(super) fn append(&mut self, write: Write, ctx: Context<'_>) -> Result<u64, CacheError> {
-        let removed = self.log_write(write, ctx)?;
-        self.evict_replicated(ctx);
-        Ok(removed)
-    }
-
-    /// Like [`Self::append`], but leaves the replicated entries in the log.
-    fn log_write(&mut self, write: Write, ctx: Context<'_>) -> Result<u64, CacheError> {
-        let Role::Leading(leading) = &self.role else {
-            return Err(CacheError::NotActive { partition: self.id });
-        };
-        let epoch = &leading.config.epoch;
-        let base = leading.config.base.as_ref();
-        if self.store.epoch() != Some(epoch) {
-            // An epoch is opened by its first write, not earlier: see `with_epoch`.
-            if self.store.open_epoch(epoch, base).is_err() {
-                return Err(CacheError::NotActive { partition: self.id });
-            }
-        }
-        let Some(version) = self.store.next_version() else {
-            return Err(CacheError::NotActive { partition: self.id });
-        };
-        let removed = match self.store.apply(&write, &version, ctx.now) {
-            Ok(Step::Applied { removed }) => removed,
-            Ok(Step::Duplicate) => 0,
-            Err(super::super::store::ApplyError::Malformed(error)) => return Err(error),
-            Err(_) => return Err(CacheError::NotActive { partition: self.id }),
-        };
-        self.log.push(version, write, ctx.config.max_log_bytes);
-        Ok(removed)
-    }
+    // ---- commits
 
     /// Answers the callers and the merges whose writes are committed.
     ///
@@ -451,7 +342,12 @@ impl Replica {
     pub(super) fn commit(&mut self, ctx: Context<'_>) {
         let end = seq_of(self.store.applied());
         let Role::Leading(leading) = &mut self.role else { return };
-        if !leading.effective || (leading.waiters.is_empty() && leading.merges.is_empty()) {
+        if !leading.effective {
+            return;
+        }
+        // The writes that this node has received as a follower are now the partition's history.
+        self.unconfirmed_from = None;
+        if leading.waiters.is_empty() && leading.merges.is_empty() {
             return;
         }
         let has = |owner: &Peer| leading.acked_by(owner, ctx.me, end).unwrap_or(0);
@@ -491,9 +387,11 @@ impl Replica {
     #[inline]
     fn answer_through(&mut self, committed: u64) {
         let Role::Leading(leading) = &mut self.role else { return };
-        while let Some(Waiter { version, ticket, outcome, .. }) = leading.waiters.pop_through(committed) {
-            let result = Ok(Reply { outcome, version: Some(version) });
-            self.outputs.push(ReplicaEffect::Written { ticket, result });
+        while let Some(Waiter { seq, ticket, reply, .. }) = leading.waiters.pop_through(committed) {
+            if let Some(from) = &mut self.unanswered_from {
+                *from = seq.saturating_add(1).max(*from);
+            }
+            self.outputs.push(ReplicaEffect::Written { ticket, result: Ok(reply) });
         }
     }
 
@@ -502,8 +400,8 @@ impl Replica {
         let end = seq_of(self.store.applied());
         self.purge(ctx);
         let Role::Leading(leading) = &mut self.role else { return };
-        while let Some(Waiter { version, ticket, .. }) = leading.waiters.pop_expired(ctx.now) {
-            let result = Err(leading.not_enough_acks(&version, ctx, end));
+        while let Some(Waiter { seq, ticket, .. }) = leading.waiters.pop_expired(ctx.now) {
+            let result = Err(leading.not_enough_acks(seq, ctx, end));
             self.outputs.push(ReplicaEffect::Written { ticket, result });
         }
     }
@@ -512,8 +410,8 @@ impl Replica {
     pub(super) fn step_down(&mut self, ctx: Context<'_>) {
         let end = seq_of(self.store.applied());
         let Role::Leading(leading) = &mut self.role else { return };
-        while let Some(Waiter { version, ticket, .. }) = leading.waiters.pop_through(u64::MAX) {
-            let result = Err(leading.not_enough_acks(&version, ctx, end));
+        while let Some(Waiter { seq, ticket, .. }) = leading.waiters.pop_through(u64::MAX) {
+            let result = Err(leading.not_enough_acks(seq, ctx, end));
             self.outputs.push(ReplicaEffect::Written { ticket, result });
         }
         self.role = Role::Idle;
@@ -565,8 +463,8 @@ impl Leading {
     }
 
     /// Builds the error for a write that was applied but not committed.
-    fn not_enough_acks(&self, version: &Version, ctx: Context<'_>, end: u64) -> CacheError {
-        let got = self.count(version.seq, ctx.me, end);
+    fn not_enough_acks(&self, seq: u64, ctx: Context<'_>, end: u64) -> CacheError {
+        let got = self.count(seq, ctx.me, end);
         let need = required_acks(&self.config, ctx);
         match check_expected_nodes(ctx) {
             // Enough owners have the write, but too few nodes are in the view. Report the same numbers as for
@@ -590,7 +488,7 @@ fn required_acks(config: &Config, ctx: Context<'_>) -> usize {
 /// Returns `true` if a primary refuses `Sync` writes because too few nodes are on its side.
 #[cfg(all(feature = "history", feature = "websocket"))]
 pub(crate) fn lacks_majority(ctx: Context<'_>) -> bool {
-    check_majority(ctx).is_err() || check_expected_nodes(ctx).is_err()
+    super::split::check_majority(ctx).is_err() || check_expected_nodes(ctx).is_err()
 }
 
 /// Fails with `NoQuorum` unless `expected_nodes` is unset or more than half of them are in the view.

@@ -47,6 +47,9 @@ const PURGE_BATCH: usize = 4096;
 const MIN_PURGE_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest interval between purges.
 const MAX_PURGE_INTERVAL: Duration = Duration::from_secs(30);
+/// The results that a burst of calls has left are kept for `operation_timeout`, but at least this long. A call can have
+/// a longer timeout of its own, and this covers a failover.
+const MIN_RESULT_AGE: Duration = Duration::from_secs(30);
 
 /// A primary's attempts to hand the partition over.
 #[derive(Debug, Default)]
@@ -254,8 +257,8 @@ impl Replica {
 
     // ---- purging tombstones
 
-    /// Arms the purge timer while there are tombstones or unneeded log entries, or a follower lacks the current low
-    /// watermark.
+    /// Arms the purge timer while there are tombstones, unneeded log entries or the results of a burst, or a follower
+    /// lacks the current low watermark.
     pub(super) fn plan_purge(&mut self, ctx: Context<'_>) {
         let planned = match &self.role {
             Role::Leading(leading) => leading.purge_at,
@@ -267,7 +270,9 @@ impl Replica {
             return self.outputs.wake_at(at);
         }
         let all_have = self.low_watermark(ctx).cloned();
-        let has_garbage = self.store.tombstones() > 0 || self.unneeded_log(ctx).is_some();
+        let has_garbage = self.store.tombstones() > 0
+            || self.unneeded_log(ctx).is_some()
+            || self.call_results.is_releasable();
         let purge_at = match &mut self.role {
             Role::Leading(leading) => {
                 let is_watermark_due = all_have.is_some()
@@ -302,6 +307,7 @@ impl Replica {
         if let Some(through) = self.unneeded_log(ctx) {
             self.log.shrink(0, through);
         }
+        self.call_results.release_idle(ctx.config.operation_timeout.max(MIN_RESULT_AGE), ctx.now);
         let all_have = match &self.role {
             Role::Following(following) if following.incoming.is_none() => following.all_have.clone(),
             Role::Following(_) | Role::Idle => None,

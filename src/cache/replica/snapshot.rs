@@ -2,15 +2,18 @@
 //!
 //! The primary reads chunks while writes continue, and streams the writes since the start of the snapshot
 //! between the chunks. Every entry carries its version, so chunks and writes can be applied in any
-//! interleaving. One chunk is in flight at a time, within the node's transfer rate. The keys of purged deletes go
-//! first, each [`PurgedKeys`] before an empty chunk, whose acknowledgement paces them.
+//! interleaving. One chunk is in flight at a time, within the node's transfer rate. The [`CallResults`] go first.
+//! The keys of purged deletes follow, each [`PurgedKeys`] before an empty chunk, whose acknowledgement paces them.
 //!
 //! The new replica is complete only when it has the final chunk **and** every write up to the primary's last
 //! write when that chunk was read. Until then it may hold a write without its predecessor, and a takeover
 //! from it would preserve a state that never existed. The follower keeps its previous replica until the new
 //! one is complete.
 
+use std::time::Duration;
+
 use super::budget::PacedSnapshot;
+use super::call_results::CallResults;
 use super::log::Log;
 use super::message::ReplicaMessage;
 use super::{Context, Mutation, Replica, ReplicaEffect, Role};
@@ -49,6 +52,7 @@ impl OutgoingSnapshot {
 #[derive(Debug)]
 pub(super) struct IncomingSnapshot {
     pub(super) store: Store,
+    pub(super) call_results: CallResults,
     purged: PurgedKeys,
     /// The expected chunk number; `None` before the first chunk, which may have any number.
     next: Option<u64>,
@@ -78,6 +82,10 @@ impl Replica {
             let header = self.store.snapshot_header();
             let message = ReplicaMessage::SnapshotBegin { epoch: epoch.clone(), header };
             self.outputs.send(peer, Lane::Bulk, message);
+            if !self.call_results.is_empty() {
+                let results = self.call_results.clone();
+                self.outputs.push(ReplicaEffect::SendCallResults { to: peer.clone(), results });
+            }
         }
         if sending.in_flight.is_some() {
             return;
@@ -135,8 +143,23 @@ impl Replica {
         let Ok(store) = Store::from_header(ctx.config, header) else { return };
         let Role::Following(following) = &mut self.role else { return };
         following.position_sent = false;
-        following.incoming =
-            Some(IncomingSnapshot { store, purged: PurgedKeys::default(), next: None, through: None });
+        following.incoming = Some(IncomingSnapshot {
+            store,
+            call_results: CallResults::default(),
+            purged: PurgedKeys::default(),
+            next: None,
+            through: None,
+        });
+    }
+
+    /// Keeps the results of the calls from before the current snapshot.
+    pub(crate) fn handle_call_results(&mut self, from: &Peer, results: CallResults, now: Duration) {
+        if let Role::Following(following) = &mut self.role
+            && following.epoch.primary == *from
+            && let Some(incoming) = &mut following.incoming
+        {
+            incoming.call_results = results.received(now);
+        }
     }
 
     /// Keeps the purged keys that belong to the current snapshot.
@@ -192,6 +215,9 @@ impl Replica {
         let Some(incoming) = following.incoming.take() else { return false };
         self.store = incoming.store;
         self.store.inherit_purged_keys(incoming.purged);
+        self.call_results = incoming.call_results;
+        self.unanswered_from = None;
+        self.unconfirmed_from = Some(0);
         self.log = Log::from(self.store.applied().cloned());
         self.whole = true;
         self.outputs.mark_changed();

@@ -244,7 +244,7 @@ impl Leading {
 
     /// Records that another node may be continuing the partition. With `require_majority(true)`, none can.
     pub(super) fn contest(&mut self, ctx: Context<'_>) {
-        self.contest.open |= ctx.config.accepts_replacements();
+        self.contest.open |= ctx.config.may_have_rivals();
     }
 
     /// Returns the first reason why this primary is contested. `has_new_rival` is true if a node has just gone missing.
@@ -253,7 +253,7 @@ impl Leading {
         let is_split = has_new_rival || members.side.shortfall_in_cache.is_some();
         let has_peers = members.live.len() > 1 || !members.up.is_empty();
         let must_overtake = members.side.overtaking.is_due(EpochRank::of(&self.config.epoch));
-        if self.contest.open || (is_split && ctx.config.accepts_replacements()) {
+        if self.contest.open || (is_split && ctx.config.may_have_rivals()) {
             Some(ContestReason::Rival)
         } else if has_peers && !self.is_established(ctx) {
             Some(ContestReason::NewPartition)

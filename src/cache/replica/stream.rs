@@ -18,6 +18,7 @@ use std::collections::VecDeque;
 
 use smallvec::SmallVec;
 
+use super::call_results::AppendedCalls;
 use super::log::Log;
 use super::merge::IncomingMerge;
 use super::message::{Config, ReplicaMessage, Writes};
@@ -391,7 +392,7 @@ impl Replica {
         let epoch = &leading.config.epoch;
         let mut snapshots = Vec::new();
         for (peer, stream) in leading.streams.iter_mut().filter(|(_, stream)| stream.has_unsent(end)) {
-            while let Some(entries) = stream.next_writes(&self.log, epoch, end, ctx) {
+            while let Some((entries, calls)) = stream.next_writes(&self.log, epoch, end, ctx) {
                 let last = entries.last().map(|(version, _)| version.clone());
                 let prev = match last {
                     Some(last) => stream.last_sent.replace(last),
@@ -405,7 +406,7 @@ impl Replica {
                 }
                 let epoch = epoch.clone();
                 let all_have = all_have.clone();
-                let message = ReplicaMessage::Append { epoch, prev, entries, all_have, awaited };
+                let message = ReplicaMessage::Append { epoch, prev, entries, all_have, awaited, calls };
                 self.outputs.send(peer, Lane::Bulk, message);
             }
             if stream.snapshot.is_some() {
@@ -488,8 +489,8 @@ impl Replica {
 }
 
 impl Stream {
-    /// Returns the entries of the next `Append` after `last_sent`, if one is due, and counts them as in flight.
-    /// Starts a snapshot instead if the log no longer reaches back that far.
+    /// Returns the entries and calls of the next `Append` after `last_sent`, if one is due, and counts them as in
+    /// flight. Starts a snapshot instead if the log no longer reaches back that far.
     #[inline]
     fn next_writes(
         &mut self,
@@ -497,7 +498,7 @@ impl Stream {
         epoch: &Epoch,
         end: Option<&Version>,
         ctx: Context<'_>,
-    ) -> Option<Writes> {
+    ) -> Option<(Writes, AppendedCalls)> {
         if self.last_sent.as_ref() == end && !self.probe {
             return None;
         }
@@ -508,6 +509,7 @@ impl Stream {
             return None;
         };
         let mut entries = Writes::new();
+        let mut calls = AppendedCalls::new();
         let mut bytes = 0;
         let window = window(ctx);
         for logged in after {
@@ -523,9 +525,13 @@ impl Stream {
             bytes += logged.bytes;
             self.bytes += logged.bytes;
             self.in_flight.push_back(SentWrite { seq: logged.version.seq, bytes: logged.bytes });
+            if logged.call.is_some() {
+                calls.resize(entries.len(), None);
+                calls.push(logged.call);
+            }
             entries.push((logged.version.clone(), logged.write.clone()));
         }
-        if entries.is_empty() && !self.probe { None } else { Some(entries) }
+        if entries.is_empty() && !self.probe { None } else { Some((entries, calls)) }
     }
 
     /// Resumes the stream after `at`: from the log if `by_log` allows it and the log reaches back that far,

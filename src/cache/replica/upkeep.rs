@@ -13,7 +13,7 @@ use crate::cache::term::Term;
 use crate::cache::version::Version;
 
 /// Under memory pressure, the log keeps writes that it has already sent only up to the store's size divided
-/// by this.
+/// by this. The results of calls keep the partition's share of `max_memory` divided by this.
 const LOG_DIVISOR: u64 = 16;
 /// A primary's log above this size is evicted on an acknowledgement, instead of at the next write.
 const LARGE_LOG_BYTES: u64 = 32 << 10;
@@ -24,9 +24,10 @@ const GIVEN_UP_DIVISOR: u64 = 2;
 const PURGED_KEYS_DIVISOR: u64 = 32;
 
 impl Replica {
-    /// Estimates the heap memory of the data, the log and a partly received snapshot, in bytes.
+    /// Estimates the heap memory of the data, the log, the calls' results and a partly received snapshot, in bytes.
     pub(crate) fn heap_bytes(&self) -> u64 {
-        self.store.heap_bytes() + self.log.heap_bytes() + self.incoming_store().map_or(0, Store::heap_bytes)
+        let own = self.store.heap_bytes() + self.log.heap_bytes() + self.call_results.heap_bytes();
+        own + self.incoming_store().map_or(0, Store::heap_bytes)
     }
 
     /// Returns the part of a history's [`Replica::heap_bytes`] that no read can increase.
@@ -137,6 +138,9 @@ impl Replica {
             }
         }
         self.log.shrink(self.store.heap_bytes() / LOG_DIVISOR, sent.unwrap_or(u64::MAX));
+        if let Some(share) = ctx.config.memory_per_partition() {
+            self.call_results.shrink(share / LOG_DIVISOR);
+        }
         if ctx.kind == CacheKind::Logs {
             self.store.shed();
             if let Some(through) = self.replicated_log(ctx) {

@@ -8,17 +8,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use crate::cache::operation::Outcome;
-use crate::cache::version::Version;
+use crate::cache::operation::Reply;
 use crate::node::hashing::shrink_queue;
 use crate::runtime::timing::earliest;
 
 /// A caller that waits for its write to be committed.
 #[derive(Debug)]
 pub(super) struct Waiter {
-    pub(super) version: Version,
+    /// The sequence number that must be committed.
+    pub(super) seq: u64,
     pub(super) ticket: u64,
-    pub(super) outcome: Outcome,
+    pub(super) reply: Reply,
     pub(super) deadline: Duration,
 }
 
@@ -53,7 +53,7 @@ impl Waiters {
     fn index_queue(&mut self) {
         self.queue_deadline = None;
         for waiter in std::mem::take(&mut self.queue) {
-            let seq = waiter.version.seq;
+            let seq = waiter.seq;
             self.by_deadline.insert((waiter.deadline, seq));
             self.by_ticket.insert(waiter.ticket, seq);
             self.by_seq.insert(seq, waiter);
@@ -80,7 +80,7 @@ impl Waiters {
         if let Some((&first, _)) = self.by_seq.first_key_value() {
             return if first <= seq { self.remove_indexed(first) } else { None };
         }
-        if self.queue.front()?.version.seq > seq {
+        if self.queue.front()?.seq > seq {
             return None;
         }
         if self.queue.len() == 1 {
@@ -105,8 +105,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cache::version::Epoch;
-    use crate::types::{Incarnation, NodeId, Peer};
+    use crate::cache::operation::Outcome;
 
     proptest! {
         // The reference is a list of sequence numbers with deadlines. A ticket equals its sequence number.
@@ -114,7 +113,6 @@ mod tests {
         fn waiters_commit_in_order_and_expire_by_their_own_deadlines(
             steps in prop::collection::vec((0u8..6, 0u64..40), 0..80),
         ) {
-            let epoch = Epoch::new(1, Peer::new(NodeId::new("a").unwrap(), Incarnation::MIN));
             let (mut waiters, mut expected) = (Waiters::default(), Vec::new());
             for (seq, (step, number)) in (0..).zip(steps) {
                 let time = Duration::from_millis(number);
@@ -135,8 +133,8 @@ mod tests {
                         prop_assert!(waiters.deadline().is_none_or(|next| next > time));
                     }
                     _ => {
-                        let version = Version::new(epoch.clone(), seq);
-                        waiters.push(Waiter { version, ticket: seq, outcome: Outcome::Nothing, deadline: time });
+                        let reply = Reply { outcome: Outcome::Nothing, version: None };
+                        waiters.push(Waiter { seq, ticket: seq, reply, deadline: time });
                         expected.push((seq, time));
                     }
                 }

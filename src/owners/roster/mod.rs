@@ -544,6 +544,12 @@ impl Roster {
         }
     }
 
+    pub(super) fn shorten_leases(&mut self, time: Duration) {
+        for member in self.members.values_mut() {
+            member.lease_end = member.lease_end.saturating_sub(time);
+        }
+    }
+
     /// Gives up the absent nodes, which makes this side the majority.
     pub(super) fn give_up_absent(&mut self, now: Duration) {
         self.stable.accept_loss(now);

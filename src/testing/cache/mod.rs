@@ -30,7 +30,8 @@
 //!
 //! The seed also selects the loss policy, and whether the cache is `Strong` (one seed in 8, with the `consensus`
 //! feature). The seeds from [`draw_zones`] give the nodes zones, which the final placement must respect.
-//! Those from [`draw_majority`] leave `require_majority` unset or set it to `true`, and all others set it to `false`.
+//! Those from [`draw_majority`] leave `require_majority` unset, with or without `accept_replacements`, or set it to
+//! `true`. All others set it to `false`.
 //!
 //! ```
 //! use muster_router::testing::cache::{Options, run};
@@ -62,7 +63,7 @@ pub use crate::cache::replica::{Mutation, Rules};
 pub use cluster::expiry::{ExpiryTally, run_with_expiry};
 pub use cluster::fencing::written_behind_a_promise;
 pub use cluster::harness::{Completion, Harness, KeyOp};
-pub use majority::{draw_majority, majority_of};
+pub use majority::{accepts_replacements, draw_majority, majority_of, with_replacements};
 pub use oracle::{Kind, Tally};
 pub use step::{Place, ReadKind, Step, WriteKind};
 pub use zones::{draw_zones, zone_of};
@@ -220,6 +221,7 @@ fn setup(options: &Options, random: &mut Random) -> Setup {
         false => config.loss_policy(policies[(options.seed % 5) as usize]),
     };
     config.require_majority = majority_of(options.seed, false).filter(|_| !strong);
+    config.node_accepts_replacements = accepts_replacements(options.seed);
     let first = random.between(1, places).max(places.min(2));
     Setup {
         kind,

@@ -1,6 +1,7 @@
 //! The fuzz target for the requests to a handler and their responses.
 
 use crate::removals::action::Action;
+use crate::removals::kept::Missed;
 use crate::requests::wire::{Address, Status, Timed, decode, encode};
 
 /// Fuzzes the decoders. A decoded body must survive a round trip, and its payload must be the end of the input.
@@ -20,8 +21,11 @@ pub fn request(input: &[u8]) -> bool {
     request.is_some() || response.is_some()
 }
 
-/// Fuzzes the decoder of a removal. It must survive a round trip.
+/// Fuzzes the decoders of a removal, and of those that a node has missed. Each must survive a round trip.
 pub fn removal(input: &[u8]) -> bool {
+    if let Some(all) = Missed::decode(input) {
+        assert_eq!(Missed::decode(&Missed::encode(&all)), Some(all));
+    }
     let Some(action) = Action::decode(input) else { return false };
     assert_eq!(Action::decode(&action.encode()), Some(action));
     true

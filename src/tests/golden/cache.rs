@@ -63,6 +63,7 @@ fn check_messages(samples: &[Message]) {
         Message::Briefing(_) => "briefing",
         Message::Ballot(_) => "cache-ballot",
         Message::Founding(_) => unreachable!("`cache/node/foundings.rs` has these"),
+        Message::CallResults(_) => unreachable!("`cache/node/tests/golden.rs` has these"),
         Message::Purged(_) => unreachable!("`cache/store/purged.rs` has these"),
     };
     check(section, samples, encode, decode);
@@ -236,6 +237,7 @@ fn deadlines() {
             entries,
             all_have: None,
             awaited: true,
+            calls: Default::default(),
         }),
         // Stands for all messages in the general encoding.
         replica(ReplicaMessage::Offer {

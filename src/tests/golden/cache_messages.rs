@@ -92,6 +92,7 @@ fn replica_messages() -> Vec<ReplicaMessage> {
         entries: entries.into(),
         all_have: Some(version(7)),
         awaited: true,
+        calls: Default::default(),
     };
     // The compact form writes a version as the next one, the same one, a number, or in full.
     let versions = [version(9), version(9), version(20), Version::new(epoch(3), 21)];

@@ -1,6 +1,6 @@
 //! Golden bytes of messages and stored records.
 //!
-//! The files in `tests/golden` pin the messages of 0.2.0 and every stored layout. Each holds only what its release
+//! The files in `tests/golden` pin the messages since 0.2.0, and every stored layout. Each holds only what its release
 //! added, and never changes; a later release gets a file of its own.
 //!
 //! A line holds hex digits, a section and a label. A section can continue in
@@ -34,14 +34,15 @@ pub(crate) use wire::check_frames;
 #[cfg(feature = "cache")]
 pub(crate) use wire::check_heads;
 
-/// The golden files, oldest first. All are released, so new samples go into a new one.
-const RELEASES: [&str; 6] = [
+/// The golden files, oldest first. New samples go into the last one, which is not released yet.
+const RELEASES: [&str; 7] = [
     include_str!("../../../tests/golden/0.1.1.txt"),
     include_str!("../../../tests/golden/0.1.2.txt"),
     include_str!("../../../tests/golden/0.1.3.txt"),
     include_str!("../../../tests/golden/0.1.4.txt"),
     include_str!("../../../tests/golden/0.1.5.txt"),
     include_str!("../../../tests/golden/0.2.0.txt"),
+    include_str!("../../../tests/golden/0.3.0.txt"),
 ];
 
 /// Asserts that `samples`, in order, encode to the lines of `section` and decode from them.

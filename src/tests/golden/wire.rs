@@ -68,7 +68,7 @@ where
 fn calls() {
     use Service::*;
     let services = [Members, Capabilities, Flood, Gaps, Status, Presence];
-    let later = [Groups, Ballot, TimedRequests];
+    let later = [Groups, Ballot, TimedRequests, Removals];
     let mut sampled = [&services[..], &later].concat();
     sampled.sort_by_key(|service| *service as u8);
     assert_eq!((0..=u8::MAX).filter_map(Service::of).collect::<Vec<_>>(), sampled);
@@ -78,6 +78,7 @@ fn calls() {
     calls.extend(reasons.map(|why| CallMessage::Declined { call: 300, why }));
     let retired = |service| CallMessage::Request { call: 300, service };
     calls.extend([retired(6), request(Groups), retired(13), request(Ballot), request(TimedRequests)]);
+    calls.push(request(Removals));
     assert_covers::<Declined>(&calls, &[]);
     check_frames("call", Lane::Control, &calls.into_iter().map(Incoming::Call).collect::<Vec<_>>());
 }
@@ -104,12 +105,29 @@ fn capabilities() {
 fn introductions() {
     let capabilities = Capabilities::decode(&[0, 0, 0, 0x10]);
     let samples = [
-        (None, gaps::LeftOut::Never),
-        (Zone::new("eu-1").ok(), gaps::LeftOut::Ago(std::time::Duration::new(300, 2))),
+        (None, gaps::LeftOut::Never, Bytes::new()),
+        (Zone::new("eu-1").ok(), gaps::LeftOut::Ago(std::time::Duration::new(300, 2)), Bytes::new()),
+        (None, gaps::LeftOut::Never, Bytes::from_static(&[7, 8])),
     ];
-    let samples = samples.map(|(zone, left_out)| Introduction { capabilities, zone, left_out });
+    let samples =
+        samples.map(|(zone, left_out, removals)| Introduction { capabilities, zone, left_out, removals });
     let golden: String = lines_of("introduction").skip(2).collect();
     checker::check(&golden, &samples, |it| it.encode().into(), |bytes| Introduction::decode(bytes).unwrap());
+}
+
+#[test]
+fn missed_removals() {
+    use crate::removals::kept::{Change, Missed};
+    let apply = Change::Apply { selected: "g".into(), action: Bytes::from_static(&[1]) };
+    let (age, owed) = (std::time::Duration::new(4, 2), [peer("a").node, peer("b").node]);
+    let samples = [apply, Change::Forgotten, Change::Vanished]
+        .map(|change| vec![Missed { id: 300, age, change, owed: owed.clone().into() }]);
+    check(
+        "missed-removals",
+        &samples,
+        |all| Missed::encode(all).into(),
+        |bytes| Missed::decode(bytes).unwrap(),
+    );
 }
 
 /// The body of a request for capabilities.

@@ -47,6 +47,7 @@ pub(crate) use access::LinkAccess;
 #[cfg(feature = "tcp-no-provider")]
 pub(crate) use handle::DirectWriter;
 pub(crate) use handle::{RawHandle, WriterStep, is_dialled};
+pub(crate) use silent_seeds::Seeds;
 pub(crate) use slot::{Slot, StartGuard, next_incarnation};
 pub(crate) use startup::Awaited;
 pub(crate) use task::{Io, run};

@@ -1,15 +1,33 @@
-//! Decides when the seeds that did not answer at the start need a warning. Sans-IO.
+//! Counts the seeds, and decides when those that did not answer at the start need a warning. Sans-IO.
 //!
-//! Nodes rarely start at the same moment, so a silent seed is no fault by itself. It needs a warning at once if the
-//! options let this node serve apart from most of the cluster, or if the node waits for a peer although `min_nodes` has
-//! not asked for that. Otherwise it needs one if it is still silent after a minute.
+//! Nodes rarely start at the same moment, so a silent seed is no fault by itself. It needs a warning at once if
+//! `min_nodes` lets this node serve apart from most of the cluster, or if the node waits for a peer although
+//! `min_nodes` has not asked for that. Otherwise it needs one if it is still silent after a minute.
 
 use std::time::Duration;
 
 use crate::transport::link::Time;
+use crate::types::{NodeId, VecSet};
 
 const MAX_SILENCE: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The configured seeds, by their latest addresses.
+#[derive(Debug, Default)]
+pub(crate) struct Seeds {
+    /// The nodes to which seeds lead: this one, and linked ones.
+    pub(crate) found: VecSet<NodeId>,
+    /// The other seeds.
+    pub(crate) silent: Vec<String>,
+}
+
+impl Seeds {
+    /// Returns the silent seeds, unless the found nodes that `is_present` selects are more than half of all.
+    pub(super) fn lacking(&self, is_present: impl Fn(&NodeId) -> bool) -> Vec<String> {
+        let present = self.found.iter().filter(|node| is_present(node)).count();
+        if 2 * present > self.found.len() + self.silent.len() { Vec::new() } else { self.silent.clone() }
+    }
+}
 
 /// The nodes that this one knows of.
 #[derive(Debug)]
@@ -60,7 +78,7 @@ impl SilentSeeds {
         }
         // One silent seed may be this node's own name, which a name server does not list yet.
         let known = reach.nodes + reach.silent.len() - 1;
-        if 2 * self.serving_nodes(&reach) <= known {
+        if self.min_nodes.is_some() && 2 * self.serving_nodes(&reach) <= known {
             return Some(Warning::MinNodesTooLow(reach.silent));
         }
         self.watched = reach.silent;
@@ -78,7 +96,7 @@ impl SilentSeeds {
         }
         let seeds = std::mem::take(&mut self.watched);
         let known = reach.nodes + seeds.len();
-        if 2 * self.serving_nodes(reach) <= known {
+        if self.min_nodes.is_some() && 2 * self.serving_nodes(reach) <= known {
             return Some(Warning::MinNodesTooLow(seeds));
         }
         Some(Warning::StillSilent(seeds))

@@ -15,7 +15,7 @@
 
 use std::time::Duration;
 
-use super::LinkDriver;
+use super::{LinkDriver, Seeds};
 use crate::transport::Problem;
 use crate::transport::link::{Refusal, Time};
 use crate::transport::tick_timeout::TickTimeout;
@@ -132,11 +132,12 @@ impl Awaited {
         self.known.iter().map(NodeId::to_string).collect()
     }
 
-    /// Returns the known nodes that have no link.
-    pub(crate) fn unlinked(&self, driver: &LinkDriver) -> Vec<String> {
-        driver.links(|links| {
-            self.known.iter().filter(|node| !links.is_linked(node)).map(NodeId::to_string).collect()
-        })
+    /// Returns the known nodes and this one, as seeds.
+    pub(crate) fn seeds(&self, driver: &LinkDriver) -> Seeds {
+        let (linked, silent): (Vec<_>, Vec<_>) =
+            driver.links(|links| self.known.iter().partition(|node| links.is_linked(node)));
+        let found = linked.into_iter().chain([&driver.node]).cloned().collect();
+        Seeds { found, silent: silent.into_iter().map(NodeId::to_string).collect() }
     }
 
     /// Records that a session with `node` has begun. The node counts as tried only when `poll` finds that both ends

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::handle::LINGER;
-use super::silent_seeds::{Reach, SilentSeeds, Warning};
+use super::silent_seeds::{Reach, Seeds, SilentSeeds, Warning};
 use super::startup::{RefusalLog, Startup};
 use super::{Event, LinkDriver, Phase, Stop, TaskGuard};
 use crate::transport::Problem;
@@ -19,7 +19,7 @@ use crate::transport::tick_timeout::PAUSE_THRESHOLD;
 use crate::types::{Incarnation, NodeId, Peer};
 
 const MIN_NODES_ADVICE: &str = "If they are running, a second cluster can form here, whose writes lose to theirs; \
-                                to prevent that, set min_nodes to more than half of all nodes";
+                                to prevent that, set min_nodes to more than half of all nodes, or leave it unset";
 
 /// The longest that continuous input may delay timers.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(50);
@@ -31,6 +31,9 @@ const MAX_PASSES: u32 = 32;
 pub(crate) trait Io: Send + 'static {
     /// How long timers wait after a pause of the process, so that readers can process buffered input first.
     const PAUSE_GRACE: Duration = Duration::from_millis(20);
+
+    /// True if all nodes run in this process.
+    const IS_IN_MEMORY: bool = false;
 
     /// Returns `true` while the transport simulates a suspended process, as the in-memory network's `freeze` does for
     /// tests. The driver's task then reads, writes and times out nothing. The transport must wake it afterwards.
@@ -65,10 +68,18 @@ pub(crate) trait Io: Send + 'static {
     /// the start should keep waiting for them.
     fn unreachable(&self) -> Vec<String>;
 
-    /// Returns the configured seeds that lead to no linked node.
-    fn silent_seeds(&self) -> Vec<String> {
-        Vec::new()
+    /// Returns `true` if a node that knows no other may be a restarted one, whose cluster has yet to dial it.
+    fn needs_peer(&self) -> bool {
+        false
     }
+
+    /// Returns the configured seeds.
+    fn seeds(&self) -> Seeds {
+        Seeds::default()
+    }
+
+    /// Sets whether the node waits for more of its seeds, whose names must then be looked up again.
+    fn set_lacks_seeds(&mut self, _lacks_seeds: bool) {}
 
     /// Called once when initial discovery ends, just before the scope is told.
     fn handle_settled(&mut self) {}
@@ -105,7 +116,7 @@ where
     I: Io,
 {
     let driver = T::as_ref(&shared);
-    driver.inbound.link_access.attach(Arc::<T>::downgrade(&shared));
+    driver.inbound.link_access.attach(Arc::<T>::downgrade(&shared), I::IS_IN_MEMORY);
     driver.inbound.discovery_started();
     let startup = Startup::new(driver.now(), driver.inbound.singleton_timeout());
     let refusal_log = RefusalLog::default();
@@ -175,6 +186,7 @@ impl<I: Io> Task<I> {
         }
         if !driver.is_stopping() {
             self.io.discover(driver.now());
+            self.count_seeds(driver);
             self.settle(driver);
             self.check_seeds(driver);
             self.io.write();
@@ -337,7 +349,8 @@ impl<I: Io> Task<I> {
                 let warning = self.silent_seeds.handle_settled(self.reach(driver), now);
                 log_seeds(driver, warning);
             }
-            if settles && !unreachable.is_empty() {
+            if settles && (!unreachable.is_empty() || (self.startup.is_unanswered() && self.io.needs_peer()))
+            {
                 driver.inbound.started_alone();
             }
         }
@@ -358,6 +371,17 @@ impl<I: Io> Task<I> {
         }
     }
 
+    /// Tells the scope of the seeds, for as long as it may wait for them.
+    fn count_seeds(&mut self, driver: &LinkDriver) {
+        let mut lacks_seeds = false;
+        if driver.inbound.link_access.counts_seeds() {
+            let seeds = self.io.seeds();
+            lacks_seeds = !seeds.lacking(|_| true).is_empty();
+            driver.inbound.link_access.set_seeds(seeds);
+        }
+        self.io.set_lacks_seeds(lacks_seeds);
+    }
+
     /// Checks the seeds that were silent at the start, if that is due.
     fn check_seeds(&mut self, driver: &LinkDriver) {
         if self.silent_seeds.poll_timeout().is_some_and(|due| due <= driver.now()) {
@@ -369,7 +393,7 @@ impl<I: Io> Task<I> {
     /// Returns the nodes that this one knows of. It lists no seeds for a node that was refused, which logs the refusal.
     fn reach(&self, driver: &LinkDriver) -> Reach {
         let nodes = 1 + driver.links(|links| links.peers().count());
-        let mut silent = self.io.silent_seeds();
+        let mut silent = self.io.seeds().silent;
         if self.startup.is_unanswered() && silent.is_empty() {
             silent = self.io.unreachable();
         } else if self.startup.is_refused() {

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use super::dials::Dials;
 use crate::runtime::sync::Mutex;
-use crate::transport::driver::{Awaited, Io, LinkDriver, is_dialled};
+use crate::transport::driver::{Awaited, Io, LinkDriver, Seeds, is_dialled};
 use crate::transport::link::{RawId, Refusal, Time};
 use crate::types::NodeId;
 
@@ -136,8 +136,8 @@ impl Io for EndpointIo {
         self.awaited.names()
     }
 
-    fn silent_seeds(&self) -> Vec<String> {
-        self.awaited.unlinked(&self.shared.driver)
+    fn seeds(&self) -> Seeds {
+        self.awaited.seeds(&self.shared.driver)
     }
 
     fn poll_timeout(&self) -> Option<Time> {

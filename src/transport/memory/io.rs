@@ -46,6 +46,7 @@ impl Io for MemoryIo {
     /// Timers need not wait for readers after a pause of the process: all input that has been sent is already in the
     /// inbox.
     const PAUSE_GRACE: Duration = Duration::ZERO;
+    const IS_IN_MEMORY: bool = true;
 
     /// Returns `true` between `Network::freeze` and `Network::thaw`, which simulate a suspended process.
     fn is_frozen(&self) -> bool {

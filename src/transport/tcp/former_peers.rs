@@ -2,6 +2,7 @@
 //!
 //! It cannot tell its restart from the first start of the cluster. If it served at once, its caches would be empty and
 //! its receipts would look complete. So its start waits for as long as its former peers can take to dial it.
+//! They may be out of reach for longer, so off loopback the node is not ready until one has.
 
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ pub(super) struct FormerPeers {
     awaited_until: Option<Time>,
     /// Until when they may dial. That can be later than the end of the wait.
     dial_by: Time,
+    are_needed: bool,
 }
 
 impl FormerPeers {
@@ -39,7 +41,14 @@ impl FormerPeers {
             None => Duration::ZERO,
         };
         let dial_by = now.saturating_add(options.redial_cap).saturating_add(DIAL_MARGIN);
-        Self { awaited_until: Some(now.saturating_add(wait)), dial_by }
+        let is_remote = address.is_some_and(|address| address.socket().is_some() && !address.is_loopback());
+        let are_needed = is_remote && !inbound.may_start_alone();
+        Self { awaited_until: Some(now.saturating_add(wait)), dial_by, are_needed }
+    }
+
+    /// Returns `true` if the node must not serve before it has a peer.
+    pub(super) fn are_needed(&self) -> bool {
+        self.are_needed
     }
 
     pub(super) fn awaited_until(&self) -> Option<Time> {

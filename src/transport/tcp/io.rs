@@ -12,7 +12,7 @@ use super::discovery::{Action, AddressBook, Outcome};
 use super::former_peers::FormerPeers;
 use super::mesh::{Input, Mesh};
 use super::outage::Outage;
-use crate::transport::driver::{Event, Io, is_dialled};
+use crate::transport::driver::{Event, Io, Seeds, is_dialled};
 use crate::transport::link::{RawId, Refusal, Time};
 use crate::types::{NodeId, Peer, VecMap};
 
@@ -107,8 +107,16 @@ impl Io for TcpIo {
         self.book.other_addresses()
     }
 
-    fn silent_seeds(&self) -> Vec<String> {
-        self.book.silent_seeds()
+    fn needs_peer(&self) -> bool {
+        self.former_peers.are_needed()
+    }
+
+    fn seeds(&self) -> Seeds {
+        self.book.seeds()
+    }
+
+    fn set_lacks_seeds(&mut self, lacks_seeds: bool) {
+        self.book.set_lacks_seeds(lacks_seeds, self.mesh.driver.now());
     }
 
     /// Handles the end of initial discovery: tells the scope how long former peers may take to dial this node, and

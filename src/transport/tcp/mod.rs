@@ -101,15 +101,15 @@
 //!
 //! | situation | discovery settles | the node is then |
 //! |---|---|---|
-//! | It has no seed but itself. | When a peer dials it, or [none has done so in time](crate::guide::operations#a-node-without-seeds); `start` waits for that. If the seed is not its advertised address, three rounds of probes (300 ms) must have led back to it too. | Ready, alone or with that peer's cluster. |
-//! | A seed answers. | When the peers that the seed lists have been tried. Other seeds get 250 ms more to answer. | Ready with the cluster. |
+//! | It has no seed but itself. | When a peer dials it, or [none has done so in time](crate::guide::operations#a-node-without-seeds); `start` waits for that. If the seed is not its advertised address, three rounds of probes (300 ms) must have led back to it too. | Ready with that peer's cluster. Without a peer: ready on loopback or with `min_nodes(1)`, and otherwise waiting for one. |
+//! | A seed answers. | When the peers that the seed lists have been tried. Other seeds get 250 ms more to answer. | Ready with the cluster. A new cluster [waits for most of its seeds](crate::guide::operations#silent-seeds). |
 //! | No seed can be reached or resolved. | With the first answer, or after `singleton_timeout` (5 s). Retries are at most 200 ms apart until then. | [Waiting for a peer](crate::guide::operations#silent-seeds). With `min_nodes(1)`: ready and alone, with a warning that lists the seeds. |
 //! | Every seed that answers refuses it, for example for its secret, TLS, scope or `vnodes`. | At once. | Not ready and not serving until its first link. `until_ready` and `health()` give the refusals. |
 //!
-//! Silent seeds need a warning at once only if `min_nodes` is unset and none answers, or if it lets the node serve alone
-//! or with fewer than half of the nodes that it knows of. Otherwise the warning comes if they stay silent for a minute.
-//! A name's failed lookups are also logged after a minute. A handshake that is interrupted or times out is counted, and
-//! logged at debug level.
+//! Silent seeds need a warning at once only if the node waits for them without `min_nodes`, or if that lets it serve
+//! alone or with fewer than half of the nodes that it knows of. Otherwise the warning comes if they stay silent for a
+//! minute. A name's failed lookups are also logged after a minute. A handshake that is interrupted or times out is
+//! counted, and logged at debug level.
 //!
 //! Only a node's own dials during its start count as refusals, so a misconfigured newcomer never makes a running node
 //! unready. A node without TLS closes a TLS connection silently. To tell that from a proxy without a backend, a

@@ -1,8 +1,6 @@
 //! A model of the kubelet, the StatefulSet and Deployment controllers, and the DNS of a headless service. Its pods start
 //! and stop as `examples/server.rs` does.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use muster_router::cache::{Cache, CacheConfig};
@@ -26,7 +24,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct Image {
     revision: usize,
     pub(super) caches: Vec<CacheConfig>,
-    /// The cache into which a pod puts its name before it listens.
+    /// The cache into which a pod puts its name at its start. The first pod's put waits for the second.
     pub(super) put_at_start: Option<&'static str>,
     pub(super) serve: Option<fn(&Muster) -> Serving>,
 }
@@ -42,7 +40,6 @@ struct Pod {
     muster: Muster,
     caches: Vec<Cache>,
     _serving: Option<Serving>,
-    listening: Arc<AtomicBool>,
     revision: usize,
     startup: Prober,
     readiness: Prober,
@@ -65,12 +62,12 @@ impl Prober {
     }
 
     /// Probes if the period is over. Returns true on a success, and false at the failure threshold.
-    fn poll(&mut self, server: Option<&Muster>) -> Option<bool> {
+    fn poll(&mut self, server: &Muster) -> Option<bool> {
         if Instant::now() < self.due {
             return None;
         }
         self.due = Instant::now() + self.probe.period;
-        let passed = server.is_some_and(|muster| self.probe.passes(&muster.health()));
+        let passed = self.probe.passes(&server.health());
         self.failures = if passed { 0 } else { self.failures + 1 };
         (passed || self.failures >= self.probe.failure_threshold).then_some(passed)
     }
@@ -80,7 +77,7 @@ impl Pod {
     /// Runs the probes that are due, and returns false if the kubelet kills the pod. The others wait for the startup
     /// probe, which never runs again once it has passed.
     fn probe(&mut self) -> bool {
-        let server = self.listening.load(Ordering::Relaxed).then_some(&self.muster);
+        let server = &self.muster;
         if !self.started {
             match self.startup.poll(server) {
                 Some(true) => self.started = true,
@@ -339,28 +336,22 @@ impl Workload {
         for other in (0..self.slots.len()).filter(|other| *other != index && !self.is_in_dns(*other)) {
             self.network.cut(&name, self.name(other));
         }
-        let builder = Muster::builder("rooms").min_nodes(self.manifest.min_nodes);
+        // On TCP, a pod waits for two of its three seeds, and for a peer if it is the only seed.
+        let builder = Muster::builder("rooms").min_nodes(2);
         let muster = builder.transport(self.network.node(name.clone())).start().await.unwrap();
         let mut caches = Vec::new();
         for config in &self.image.caches {
             caches.push(muster.cache(config.clone()).await.unwrap());
         }
         let first_put = caches.iter().find(|cache| Some(cache.name()) == self.image.put_at_start).cloned();
-        let listening = Arc::new(AtomicBool::new(first_put.is_none()));
         if let Some(cache) = first_put {
-            let scope = muster.clone();
-            let listening = listening.clone();
-            tokio::spawn(async move {
-                scope.until_ready(WATCHDOG).await.unwrap();
-                cache.put(record![name, "started"]).await.unwrap();
-                listening.store(true, Ordering::Relaxed);
-            });
+            let timeout = muster_router::cache::CallOptions::new().timeout(WATCHDOG);
+            tokio::spawn(async move { cache.with(timeout).put(record![name, "started"]).await.unwrap() });
         }
         self.slots[index].state = State::Running(Box::new(Pod {
             _serving: self.image.serve.map(|serve| serve(&muster)),
             muster,
             caches,
-            listening,
             revision: self.image.revision,
             startup: Prober::new(&self.manifest.startup),
             readiness: Prober::new(&self.manifest.readiness),

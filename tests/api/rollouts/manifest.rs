@@ -23,7 +23,6 @@ pub(super) struct Manifest {
     pub(super) startup: Probe,
     pub(super) readiness: Probe,
     pub(super) liveness: Probe,
-    pub(super) min_nodes: usize,
     pub(super) stop_delay: Duration,
 }
 
@@ -67,7 +66,6 @@ impl Manifest {
             startup: Probe::read(yaml, "startupProbe:"),
             readiness: Probe::read(yaml, "readinessProbe:"),
             liveness: Probe::read(yaml, "livenessProbe:"),
-            min_nodes: variable("name: MIN_NODES").parse().unwrap(),
             stop_delay: seconds(variable("name: STOP_DELAY_SECS")),
         }
     }

@@ -82,7 +82,7 @@ async fn the_states_stay_through_an_outage_of_all_links() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_survivor_of_two_crashes_continues_with_restarted_or_new_nodes() {
     for (names, wait) in [(["a", "b"], 0), (["x", "y"], 60)] {
-        let mut cluster = Cluster::new(KEYS).await;
+        let mut cluster = Cluster::start("documents".into(), wait > 0, KEYS).await;
         let kept = cluster.keys_on("c");
         cluster.crash("a").await;
         cluster.crash("b").await;
@@ -103,11 +103,25 @@ async fn the_survivor_of_two_crashes_continues_with_restarted_or_new_nodes() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn by_default_a_refilled_minority_starts_no_actor() {
+    let mut cluster = Cluster::new(KEYS).await;
+    cluster.split(&["c", "x", "y"], &["a", "b"]);
+    sleep(10 * SECOND).await;
+    cluster.join("x").await;
+    cluster.join("y").await;
+    sleep(120 * SECOND).await;
+    assert_eq!(try_edits(&cluster.node("x")).await, (0, 0));
+    let check = cluster.node("c").health().majority.to_string();
+    assert!(check.contains("documents") && check.contains("waiting for a, b"), "{check}");
+}
+
 // Catches: a minority that has been refilled, and replaces the states of the former majority when that returns.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn the_former_majority_keeps_its_states_against_a_replaced_minority() {
-    let mut cluster = Cluster::new(KEYS).await;
+    let mut cluster = Cluster::start("documents".into(), true, KEYS).await;
     cluster.split(&["c", "x", "y"], &["a", "b"]);
     sleep(10 * SECOND).await;
     cluster.join("x").await;

@@ -241,6 +241,7 @@ struct Cluster {
     config: ServiceConfig,
     database: Arc<Mutex<Database>>,
     min_nodes: usize,
+    accepts_replacements: bool,
     /// The size of each new node's pool.
     connections: usize,
     /// The pool that new nodes use instead of their own.
@@ -268,6 +269,7 @@ impl Cluster {
             config,
             database,
             min_nodes: 1,
+            accepts_replacements: false,
             connections: 10,
             shared_pool: None,
             nodes: BTreeMap::new(),
@@ -275,7 +277,11 @@ impl Cluster {
     }
 
     async fn with(adjust: impl FnOnce(ServiceConfig) -> ServiceConfig, keys: i64) -> Self {
-        let mut cluster = Self { min_nodes: 2, ..Self::empty(adjust(ServiceConfig::new("documents"))) };
+        Self::start(adjust(ServiceConfig::new("documents")), false, keys).await
+    }
+
+    async fn start(config: ServiceConfig, accepts_replacements: bool, keys: i64) -> Self {
+        let mut cluster = Self { min_nodes: 2, accepts_replacements, ..Self::empty(config) };
         for name in NODES {
             cluster.join(name).await;
         }
@@ -285,7 +291,8 @@ impl Cluster {
     }
 
     fn builder(&self, name: &str) -> MusterBuilder {
-        Muster::builder("server").min_nodes(self.min_nodes).transport(self.network.node(name))
+        let builder = Muster::builder("server").accept_replacements(self.accepts_replacements);
+        builder.min_nodes(self.min_nodes).transport(self.network.node(name))
     }
 
     async fn join(&mut self, node: &'static str) -> Muster {

@@ -445,9 +445,8 @@ async fn cache_17_stopping_node_breaks_puts() {
 
 // ---- lost responses
 
-/// The primary applies the delete and crashes before its response arrives. The next primary repeats the
-/// delete and finds nothing, so the count is unknown. The delete is still applied, and the session records
-/// its version.
+/// The primary applies the delete and crashes before its response arrives. The next primary answers the
+/// repeat with the first count, and the session records the delete's version.
 #[tokio::test(start_paused = true)]
 async fn a_session_remembers_a_delete_whose_first_answer_was_lost() {
     let (network, mut nodes, mut all) = three_nodes(&config()).await;
@@ -471,11 +470,8 @@ async fn a_session_remembers_a_delete_whose_first_answer_was_lost() {
     assert!(!delete.is_finished());
     network.crash("a");
     remove_node("a", &mut nodes, &mut all);
-    let error = delete.await.unwrap().unwrap_err();
-    assert_eq!((error.applied(), error.is_retryable()), (Applied::Yes, false), "{error}");
-    let CacheError::Uncounted { at_least: 0, version: Some(version) } = error else { panic!("{error}") };
-    assert!(version > put);
-    assert_eq!(session.last_write(partition), Some(version));
+    assert_eq!(delete.await.unwrap(), Ok(1));
+    assert!(session.last_write(partition).unwrap() > put);
     let nearest = session.with(CallOptions::new().read_mode(ReadMode::Local));
     assert_eq!(nearest.get_key(key.as_str()).await.unwrap(), []);
 }

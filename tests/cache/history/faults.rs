@@ -174,6 +174,7 @@ async fn a_node_can_open_the_history_late() {
     let network = Network::new();
     let nodes = cluster(&network, NAMES).await;
     let early = nodes[0].history("h").await.unwrap();
+    let _backup = nodes[2].history("h").await.unwrap();
     let mut subscriptions = subscribe_all(&early).await;
     publish_all(&early, "first").await;
     let late = nodes[1].history("h").await.unwrap();
@@ -197,7 +198,7 @@ async fn with_expected_nodes_the_minority_refuses() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn all_groups_continue_after_most_nodes_are_replaced_under_new_names() {
-    let (network, _nodes, [a, _b, _c]) = open("h").await;
+    let (network, nodes, [a, _b, _c]) = open("h").await;
     let mut subscriptions = subscribe_all(&a).await;
     publish_all(&a, "old").await;
     assert_eq!(all_items(&mut subscriptions).await, ["old"; 16]);
@@ -208,6 +209,7 @@ async fn all_groups_continue_after_most_nodes_are_replaced_under_new_names() {
         replacements.push((node.history("h").await.unwrap(), node));
     }
     sleep(65 * SECOND).await;
+    nodes[0].accept_loss();
     assert!(publish_all(&a, "new").await.iter().all(Result::is_ok));
     let outcomes: std::collections::BTreeSet<String> =
         all_items(&mut subscriptions).await.into_iter().collect();

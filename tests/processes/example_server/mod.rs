@@ -244,7 +244,7 @@ fn only_an_operator_can_accept_a_loss() {
     assert!(exchange(&admin, "GET /accept-loss HTTP/1.0").unwrap().contains("405 Method"));
     assert!(exchange(&admin, &format!("{post}\r\nOrigin: null")).unwrap().contains("403 Forbidden"));
     deployment.until(0, "/metrics", r#"check="majority"} 0"#);
-    assert!(exchange(&admin, post).unwrap().contains("200 OK"));
+    assert!(deployment.command(0, &[("ADMIN", &admin)]).arg("accept-loss").status().unwrap().success());
     deployment.until(0, "/metrics", r#"check="majority"} 1"#);
 }
 

@@ -5,11 +5,13 @@
 //!   atomic operations included. If the voters' crashes take every owner of a partition, the histories of
 //!   its keys end there, and a node must report the loss.
 //!   After crashes during a drain or a join, the cache continues without an operator (`windows.rs`).
+//! * Default options, under one crash, pause, split or rollout at a time: the writes and atomic operations on each key
+//!   are linearizable (`singles.rs`).
 //! * `Sync` with quorum reads, under crashes and restarts: a read that begins after a write was acknowledged
 //!   returns that write or a later one. This is weaker than linearizability. Reads that overlap a write may
 //!   see the new value and then the old one, and both sides of a split may continue unless `expected_nodes`
 //!   stops the minority.
-//! * Both modes: no two nodes serve a partition in one epoch, and after the faults end, every replica equals
+//! * All modes: no two nodes serve a partition in one epoch, and after the faults end, every replica equals
 //!   its primary's.
 //!
 //! `MUSTER_LINEAR_SEED` replays one seed, and `MUSTER_LINEAR_FROM` sets the first seed of a sweep.
@@ -21,6 +23,7 @@ pub(crate) mod failover;
 mod faults;
 pub(crate) mod history;
 pub(crate) mod run;
+pub(crate) mod singles;
 pub(crate) mod survive;
 pub(crate) mod windows;
 
@@ -28,6 +31,7 @@ use std::time::Instant;
 
 use self::history::{Call, has_no_stale_read, is_linearizable};
 use self::run::{Counts, Run, Schedule, execute, strong};
+use self::singles::singles;
 use self::survive::survive;
 use self::windows::window;
 use muster_router::cache::{CacheConfig, ReadMode, WriteMode};
@@ -38,6 +42,7 @@ use crate::runner::{number, profile, sized};
 /// The number of seeds, and the operations (or crash rounds) per seed.
 const STRONG: (u64, usize) = sized((4, 1200), (100, 2200));
 const WINDOWS: (u64, usize) = sized((8, 30), (800, 100));
+const SINGLES: (u64, usize) = sized((1, 6000), (12, 6000));
 const SYNC: (u64, usize) = sized((2, 600), (20, 2000));
 const SURVIVE: (u64, usize) = sized((1, 6), (6, 20));
 /// The number of seeds up to which a shorter sweep from `MUSTER_LINEAR_FROM` continues for the sake of coverage.
@@ -166,6 +171,21 @@ fn a_member_that_has_dropped_its_snapshot_gets_another() {
     let report = execute(&window(1_798_737_078, 100, Rules::all()), &mut Counts::default());
     assert!(report.violation.is_none(), "{:?}", report.violation);
     assert!(report.histories.iter().all(|history| is_linearizable(history)));
+}
+
+// Catches: a write that is executed again after a change of primary, or that a deposed primary merges later
+#[test]
+fn the_writes_of_a_default_cache_are_linearizable_through_one_fault_at_a_time() {
+    let prepare = |seed, operations| singles(seed, operations, Rules::all());
+    let name = "the_writes_of_a_default_cache_are_linearizable_through_one_fault_at_a_time";
+    let is_covered =
+        |total: &Counts| [total.crashes, total.cuts, total.pauses, total.drains].iter().all(|seen| *seen > 0);
+    let (total, count) = check_histories(name, "singles", SINGLES, prepare, is_linearizable, is_covered);
+    if is_full_sweep() {
+        let Counts { put_if_absent, compare_and_set, compare_and_delete, increment, mismatches, .. } = total;
+        let atomic = [put_if_absent, compare_and_set, compare_and_delete, increment, mismatches];
+        assert!(atomic.iter().all(|succeeded| *succeeded > count / 200), "too few atomic operations");
+    }
 }
 
 #[test]

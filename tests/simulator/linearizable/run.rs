@@ -10,6 +10,7 @@ use muster_router::testing::sim::Random;
 
 use super::faults::Injector;
 use super::history::{Call, Ret};
+use super::singles::Singles;
 use super::windows::{Change, Window};
 
 const CLIENTS: usize = 6;
@@ -26,6 +27,8 @@ pub(crate) enum Schedule {
     Random { replaces_groups: bool },
     /// Crashes during one change of the group. Unless `may_lose` is set, every partition keeps an owner.
     Window { change: Change, crashes: usize, may_lose: bool },
+    /// One fault at a time. The clients only write, and pause for at most 20 ms.
+    Singles,
 }
 
 /// The source of a run's faults. `step` and `heal` return the partitions that have just lost all their owners.
@@ -170,7 +173,7 @@ impl Workload<'_> {
         self.open[self.random.below(KEYS)]
     }
 
-    /// Draws an operation. Only a `Strong` cache gets atomic ones.
+    /// Draws an operation. A cache that is checked only for stale reads gets no atomic ones.
     fn pick_op(&mut self, key: i64) -> Op {
         // Values are far enough apart that increments do not turn one into another.
         let value = (self.moment as i64 + 1) * 100;
@@ -179,7 +182,12 @@ impl Workload<'_> {
             (Op::Put(put) | Op::Swap(_, Some(put)), Some(_)) => Some(put),
             _ => None,
         });
-        match self.random.below(if self.run.config.write_mode == WriteMode::Strong { 16 } else { 10 }) {
+        let draw = match (self.run.schedule, self.run.config.write_mode) {
+            (Schedule::Singles, _) => [5, 9, 12, 13, 14, 15][self.random.below(6)],
+            (_, WriteMode::Strong) => self.random.below(16),
+            _ => self.random.below(10),
+        };
+        match draw {
             0..5 | 10 | 11 => Op::Get,
             5..9 => Op::Put(value),
             9 => Op::Delete,
@@ -256,7 +264,9 @@ impl Workload<'_> {
             Schedule::Window { change, crashes, may_lose } => {
                 Box::new(Window::new(self.run, (change, crashes, may_lose), cluster)?)
             }
+            Schedule::Singles => Box::new(Singles::new(self.run)),
         };
+        let longest_pause = if self.run.schedule == Schedule::Singles { 20 } else { 120 };
         let (mut next, mut left) = ([cluster.now(); CLIENTS], self.run.operations);
         while left > 0 || !self.pending.is_empty() {
             if left > 0 {
@@ -266,7 +276,7 @@ impl Workload<'_> {
                 if left == 0 || *next > cluster.now() || self.pending.values().any(|(of, ..)| *of == client) {
                     continue;
                 }
-                *next = cluster.now() + Duration::from_millis(1) + millis(&mut self.random, 120);
+                *next = cluster.now() + Duration::from_millis(1) + millis(&mut self.random, longest_pause);
                 let key = self.pick_key();
                 let (op, timeout) =
                     (self.pick_op(key), Duration::from_millis(200) + millis(&mut self.random, 3000));

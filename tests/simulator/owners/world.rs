@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use muster_router::cache::CacheConfig;
 use muster_router::owners::{ServiceConfig, Serving};
-use muster_router::testing::cache::majority_of;
+use muster_router::testing::cache::{accepts_replacements, majority_of};
 use muster_router::testing::owners::Mutation;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::{Fault, Network};
@@ -320,7 +320,8 @@ impl World {
     async fn start(&self, name: &'static str) {
         self.note(format!("start {name}"));
         let min_nodes = if self.oracle.lock().apart.contains(&name) { 2 } else { 1 };
-        let builder = Muster::builder("sim").min_nodes(min_nodes);
+        let builder =
+            Muster::builder("sim").min_nodes(min_nodes).accept_replacements(accepts_replacements(self.seed));
         let muster = builder.transport(self.network.node(name)).start().await.unwrap();
         let mut config = ServiceConfig::new(NAME).partitions(PARTITIONS);
         if let Some(require_majority) = self.require_majority() {

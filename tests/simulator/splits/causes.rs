@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use muster_router::cache::{Applied, CacheConfig, CacheError, Term};
-use muster_router::testing::cache::{Harness, KeyOp, Outcome, Rules, draw_majority, majority_of};
+use muster_router::testing::cache::{
+    Harness, KeyOp, Outcome, Rules, accepts_replacements, draw_majority, majority_of, with_replacements,
+};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 
@@ -55,6 +57,7 @@ impl Run {
             .tombstone_ttl(ms(1000))
             .loss_grace(ms(3000));
         config.require_majority = majority_of(seed, seed.is_multiple_of(2));
+        let config = with_replacements(config, accepts_replacements(seed));
         let mut cluster = Harness::new(places, config, Rules::all(), seed)?;
         cluster.linger_after_drains();
         cluster.refuse_dials(random.one_in(3));

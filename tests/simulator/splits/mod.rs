@@ -18,7 +18,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use muster_router::cache::{Applied, CacheConfig, LossPolicy, PartitionId, Term};
-use muster_router::testing::cache::{Harness, KeyOp, Outcome, Rules, draw_majority, draw_zones, majority_of};
+use muster_router::testing::cache::{
+    Harness, KeyOp, Outcome, Rules, accepts_replacements, draw_majority, draw_zones, majority_of,
+    with_replacements,
+};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 
@@ -75,6 +78,7 @@ impl Plan {
             .loss_grace(ms(3000))
             .loss_policy(policy);
         config.require_majority = require_majority;
+        let config = with_replacements(config, accepts_replacements(seed));
         let mut places: Vec<usize> = (0..nodes).collect();
         let mut minority = Vec::new();
         for _ in 0..random.between(1, nodes / 2) {
@@ -503,6 +507,13 @@ fn a_minority_that_meets_a_restarted_node_first_does_not_replace_the_writes_of_i
 #[test]
 fn a_write_that_a_lagging_primary_has_refused_is_repeated_in_time_after_a_split() {
     let outcome = crate::majorities::run_writes_late_by(1000, 1_799_095_446, Rules::all());
+    assert_eq!(outcome.err().map(|violation| violation.to_string()), None);
+}
+
+// Catches: a follower that offers an unacknowledged increment, which its caller then repeats at the new primary.
+#[test]
+fn a_merge_does_not_add_an_increment_to_its_repeat() {
+    let outcome = run(1_799_512_092, Rules::all());
     assert_eq!(outcome.err().map(|violation| violation.to_string()), None);
 }
 

@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use muster_router::cache::CacheConfig;
-use muster_router::testing::cache::{Harness, KeyOp, Mutation, Rules, draw_majority, majority_of};
+use muster_router::testing::cache::{
+    Harness, KeyOp, Mutation, Rules, accepts_replacements, draw_majority, majority_of, with_replacements,
+};
 use muster_router::testing::oracle::Violation;
 use muster_router::testing::sim::Random;
 
@@ -75,6 +77,7 @@ impl Platform {
 fn rollout(seed: u64, rules: Rules) -> Checked {
     let mut config = CacheConfig::new("rollout").partitions(4).loss_grace(ms(600_000));
     config.require_majority = majority_of(seed, seed % 2 == 1);
+    let config = with_replacements(config, accepts_replacements(seed));
     let mut platform = Platform::new(config, seed, rules)?;
     let mut side = platform.cluster.running();
     let cut_off = platform.random.one_in(3).then(|| platform.take(&mut side));
@@ -106,7 +109,7 @@ fn rollout(seed: u64, rules: Rules) -> Checked {
 fn replaced_minority(seed: u64, rules: Rules) -> Checked {
     let mut config = CacheConfig::new("replaced").partitions(4).loss_grace(ms(3000));
     config.require_majority = majority_of(seed, false).filter(|is_required| !is_required);
-    let mut platform = Platform::new(config, seed, rules)?;
+    let mut platform = Platform::new(with_replacements(config, true), seed, rules)?;
     let mut former = platform.cluster.running();
     let mut side = vec![platform.take(&mut former)];
     platform.cluster.refuse_dials(seed % 4 < 2);

@@ -1,6 +1,8 @@
 //! What a transport reports beyond its sessions: refusals, unreachable seeds, a lost name, an outage, and the
 //! orderly departure of a peer.
 
+#[cfg(feature = "tcp")]
+mod first_start;
 #[cfg(feature = "nats")]
 mod nats;
 #[cfg(feature = "nats")]

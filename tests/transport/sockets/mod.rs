@@ -2,6 +2,7 @@
 
 mod application;
 mod harness;
+mod new_clusters;
 mod proxied;
 #[cfg(unix)]
 mod unix;

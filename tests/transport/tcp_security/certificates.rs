@@ -254,8 +254,9 @@ async fn a_new_authority_and_a_restart_lock_a_stolen_key_out() {
     let mut seeds = Vec::new();
     let mut start = async |name: &str, tls: &TlsOptions| {
         let transport = Arc::new(tolerant_tcp(name).tls(tls.clone()).seeds(&seeds).build().unwrap());
-        let muster =
-            muster_router::Muster::builder("rooms").transport(transport.clone()).start().await.unwrap();
+        // The seeds of the restarted nodes are mostly former addresses.
+        let builder = muster_router::Muster::builder("rooms").min_nodes(3);
+        let muster = builder.transport(transport.clone()).start().await.unwrap();
         seeds.push(transport.local_addr().unwrap().to_string());
         (muster, transport)
     };

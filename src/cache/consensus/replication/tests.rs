@@ -154,6 +154,7 @@ impl Net {
                 ReplicaEffect::Written { ticket, result } => shared.written.push((ticket, result)),
                 ReplicaEffect::Send { .. }
                 | ReplicaEffect::SendPurged { .. }
+                | ReplicaEffect::SendCallResults { .. }
                 | ReplicaEffect::Strong(StrongEffect::Send { .. } | StrongEffect::SendSearch { .. })
                 | ReplicaEffect::Event(_)
                 | ReplicaEffect::Changed => {}

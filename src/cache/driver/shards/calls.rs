@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::oneshot;
 
 use super::{Answer, Effects, HostedCache, ShardState};
+use crate::cache::node::needs_lease;
 use crate::cache::operation::{Command, Options};
 use crate::cache::{CacheError, PartitionId};
 use crate::driver::Driver;
@@ -226,7 +227,11 @@ impl HostedCache {
         if state.closed {
             return Err(Box::new(Err(CacheError::Stopped)));
         }
-        state.node.execute_command(ticket, partition, operation, options, driver.now());
+        let now = driver.now();
+        if needs_lease(&operation, options.write_mode, options.read_mode) {
+            state.node.handle_suspensions(self.suspensions.total(now));
+        }
+        state.node.execute_command(ticket, partition, operation, options, now);
         state.collect(self, driver, index, effects);
         self.publish_state(cell, &state);
         if let Some(answer) = effects.immediate_answer.take() {

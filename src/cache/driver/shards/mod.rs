@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
-use tokio::time::Instant;
 
 use super::PendingFlushes;
 use super::events::CacheHub;
@@ -29,8 +28,9 @@ use crate::cache::term::EncodedTerm;
 use crate::cache::{
     CacheConfig, CacheError, PartitionId, PartitionStatus, ReadMode, Readiness, Record, Version,
 };
-use crate::driver::Driver;
+use crate::driver::{Driver, random_seed};
 use crate::node::id_map::IdMap;
+use crate::runtime::suspensions::Suspensions;
 use crate::runtime::sync::{Mutex, MutexGuard};
 use crate::types::{Peer, VecMap};
 use crate::wire::{self, CacheHead};
@@ -67,6 +67,7 @@ pub(crate) struct HostedCache {
     calls: CallCounter,
     timer: Timer,
     renewer: Arc<Renewer>,
+    suspensions: Arc<Suspensions>,
     /// True if a shard has operations that wait for the read lease.
     awaits_renewal: AtomicBool,
     eviction: Eviction,
@@ -238,11 +239,9 @@ impl HostedCache {
         config: Arc<CacheConfig>,
         max_message: usize,
         renewer: Arc<Renewer>,
-        me: &Peer,
-        seed: u64,
-        now: Duration,
-        started_at: Instant,
+        driver: &Driver,
     ) -> Self {
+        let (me, seed, now) = (driver.node.me(), random_seed(), driver.now());
         let budget = Budget::default();
         let cell = |index: u8| {
             let shard = Shard { index: index.into(), of: SHARDS.into() };
@@ -278,8 +277,9 @@ impl HostedCache {
             attached: Mutex::new(None),
             shards: (0..SHARDS).map(cell).collect(),
             calls: CallCounter::new(),
-            timer: Timer::new(started_at),
+            timer: Timer::new(driver.started_at()),
             renewer,
+            suspensions: driver.suspensions.clone(),
             awaits_renewal: AtomicBool::new(false),
             eviction: Eviction::new(&config),
             health: Health::default(),
@@ -313,7 +313,10 @@ impl HostedCache {
     /// process, the reader may run before any timer. `now` is the time if it has been read already.
     #[inline]
     fn has_lease(&self, state: &ShardState, read_mode: ReadMode, now: Option<Duration>) -> bool {
-        state.node.has_lease(read_mode, || now.unwrap_or_else(|| self.timer.now()))
+        state.node.has_lease(read_mode, || {
+            let now = now.unwrap_or_else(|| self.timer.now());
+            now + self.suspensions.total(now)
+        })
     }
 
     /// Runs `input` on one shard under its lock, collects the effects and updates the timer.
@@ -363,7 +366,7 @@ impl HostedCache {
                 state.node.set_zone(driver.zone.as_ref());
                 state.links.clone_from(links);
                 for (peer, link) in links {
-                    state.node.handle_peer_up(peer, link.zone(), driver.now());
+                    link.report_up(&mut state.node, peer, driver.now());
                 }
                 state.read_view(driver);
             });
@@ -374,7 +377,7 @@ impl HostedCache {
     pub(super) fn peer_up(&self, driver: &Driver, peer: &Peer, link: &Arc<Outbound>) {
         self.step_all(driver, |state| {
             state.links.insert(peer.clone(), link.clone());
-            state.node.handle_peer_up(peer, link.zone(), driver.now());
+            link.report_up(&mut state.node, peer, driver.now());
         });
     }
 
@@ -401,11 +404,13 @@ impl HostedCache {
     ) -> u64 {
         let mut effects = Effects::default();
         let now = driver.now();
+        let suspended = self.suspensions.total(now);
         // One bit per shard. Their timers are updated once per frame.
         let mut touched = 0_u16;
         let skipped = body.decode(|index, message| {
             let Some(cell) = self.shards.get(usize::from(index)) else { return };
             let mut state = cell.state.lock();
+            state.node.handle_suspensions(suspended);
             state.receive(from, message, now);
             state.collect(self, driver, index, &mut effects);
             touched |= 1 << index;

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! * A write in doubt is resent only to the opening of the cache that may have received it, which deduplicates it. It
-//!   goes elsewhere only if it is idempotent, the cache is not `Strong`, and that opening is gone or has been
+//!   goes elsewhere only if it is [repeatable](Pending::is_repeatable), and that opening is gone or has been
 //!   superseded as primary.
 //! * No attempt is executed after the call has succeeded. In a split, the former primary keeps running, and a delayed
 //!   attempt would overwrite later writes there. So each attempt of a repeatable write *expires*, on the [receiver's
@@ -67,12 +67,12 @@ impl InDoubtWrite {
 pub(super) struct Doubts {
     /// The latest attempt whose response was lost.
     current: Option<InDoubtWrite>,
-    /// Set if `current` replaced a doubt about another destination. That earlier doubt can never be resolved.
+    /// Set if there has been a doubt besides `current`, which can never be resolved.
     has_earlier: bool,
     /// The `NotEnoughAcks` of an earlier execution whose primary stepped down. The next epoch may or may not
     /// contain that execution.
     unconfirmed: Option<CacheError>,
-    /// Set if the write may have been executed more than once. Its counts cover only the last execution.
+    /// Set once the write goes to a primary that cannot find all earlier attempts in its reply cache.
     repeated: bool,
 }
 
@@ -91,12 +91,12 @@ impl Doubts {
         self.unconfirmed.as_ref()
     }
 
-    /// Returns `true` if the write may have been executed more than once.
+    /// Returns `true` if the current attempt is a repeat, and not only a resend.
     pub(super) fn is_repeated(&self) -> bool {
         self.repeated
     }
 
-    /// Records a new attempt, and notes if the write may thereby be executed twice. `is_resend` is `true` if the
+    /// Records a new attempt, and notes if it is a repeat. `is_resend` is `true` if the
     /// attempt goes to the doubted peer, which deduplicates it.
     pub(super) fn handle_attempt(&mut self, is_resend: bool) {
         self.repeated |= self.has_earlier || (self.current.is_some() && !is_resend);
@@ -111,10 +111,12 @@ impl Doubts {
     }
 
     /// Records a rejection by one opening of the cache on `peer`. The peer deduplicates writes. Had it executed an
-    /// earlier attempt, it would have returned that result, so a doubt about it is resolved.
-    pub(super) fn handle_refusal(&mut self, peer: &Peer, opening: u32) {
+    /// earlier attempt, it would have returned that result, so a doubt about it is resolved. The repeat of a tracked
+    /// call is answered only by a serving primary, so its rejection leaves the earlier attempt's outcome unknown.
+    pub(super) fn handle_refusal(&mut self, peer: &Peer, opening: u32, is_tracked: bool) {
         if self.current.as_ref().is_some_and(|doubt| doubt.peer == *peer && doubt.opening == opening) {
             self.current = None;
+            self.has_earlier |= is_tracked && self.repeated;
         }
     }
 
@@ -135,13 +137,6 @@ pub(super) struct AttemptExpiry {
     pub(super) expires_us: Option<i64>,
 }
 
-impl AttemptExpiry {
-    /// Creates an expiry that the receiver is not told of.
-    fn unenforced(repeatable_from: Duration) -> Self {
-        Self { repeatable_from, expires_us: None }
-    }
-}
-
 /// Whether an operation may be sent to a destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Clearance {
@@ -154,10 +149,16 @@ pub(super) enum Clearance {
 }
 
 impl Pending {
-    /// Returns `true` if the operation may be executed at a second primary.
+    /// Returns `true` if the operation may be sent to a second primary. One that is not idempotent must be tracked, and
+    /// the former primary must be unable to acknowledge it alone: a merge would add that execution to the repeat.
     pub(super) fn is_repeatable(&self, shared: &Shared) -> bool {
-        ![self.options.write_mode, shared.settings.config.write_mode].contains(&WriteMode::Strong)
-            && self.operation.is_idempotent(&shared.settings.config)
+        let config = &shared.settings.config;
+        let mode = self.options.write_mode;
+        if [mode, config.write_mode].contains(&WriteMode::Strong) {
+            return false;
+        }
+        let runs_once = self.call_number.is_some() && mode == WriteMode::Sync && config.needs_majority();
+        runs_once || self.operation.is_idempotent(config)
     }
 
     /// Returns the expiry of an attempt that is sent to `to` now.
@@ -170,15 +171,10 @@ impl Pending {
             Command::Write(_) => true,
         };
         if !overwrites || !self.is_repeatable(shared) {
-            return AttemptExpiry::unenforced(now);
+            return AttemptExpiry { repeatable_from: now, expires_us: None };
         }
-        let round_trip = match shared.outbox.clocks().round_trip(to) {
-            Some(Some(round_trip)) => round_trip,
-            // The link is new. Waiting for the peer's clock would delay every write, and help only if this link fails
-            // too.
-            Some(None) => return AttemptExpiry::unenforced(Duration::MAX),
-            None => LIFETIME,
-        };
+        // On a new link, the write waits for the peer's clock.
+        let round_trip = shared.outbox.clocks().round_trip(to).unwrap_or(LIFETIME);
         let is_small = lane_for(self.operation.wire_len()) == Lane::Control;
         let usual = if is_small { LIFETIME } else { LONG_LIFETIME };
         // Leave time for the repetition, unless the peer has proved to be slower than that.

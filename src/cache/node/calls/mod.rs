@@ -31,16 +31,18 @@ use crate::cache::config::ReadMode;
 use crate::cache::error::{Applied, CacheError};
 use crate::cache::operation::{Command, Options, Reply};
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::{Coverage, Mutation, check_majority};
+use crate::cache::replica::{Coverage, Mutation, Writer, check_majority};
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
 use crate::types::Peer;
 
 mod doubts;
+mod open_calls;
 mod own_writes;
 mod pending;
 
 use doubts::{AttemptExpiry, Clearance, InDoubtWrite};
+use open_calls::OpenCalls;
 use own_writes::OwnWrites;
 use pending::{LastSend, Pending, PendingTable, State};
 
@@ -68,18 +70,20 @@ pub(super) struct Calls {
     /// The pending operations to attempt before the current input returns.
     ready: BTreeSet<u64>,
     own_writes: OwnWrites,
+    open_calls: OpenCalls,
     /// Determines the jitter of the backoff.
     seed: u64,
 }
 
 // Getters.
 impl Calls {
-    /// Creates the state for a shard with this number of partitions.
-    pub(super) fn new(partitions: usize, seed: u64) -> Self {
+    pub(super) fn new(shared: &Shared, seed: u64) -> Self {
+        let partitions = shared.replicas.len();
         Self {
             pending: PendingTable::default(),
             ready: BTreeSet::new(),
             own_writes: OwnWrites::new(partitions),
+            open_calls: OpenCalls::new(partitions, shared.own_seed),
             seed,
         }
     }
@@ -121,6 +125,13 @@ impl Calls {
     }
 
     pub(super) fn check_invariants(&self) -> Result<(), String> {
+        let tracked = self.pending.tracked().len();
+        if tracked != self.open_calls.len() {
+            return Err(format!(
+                "{tracked} calls are tracked, but {} are listed as open",
+                self.open_calls.len()
+            ));
+        }
         self.pending.check()
     }
 }
@@ -145,6 +156,13 @@ impl Calls {
         let mut pending = Box::new(Pending::new(ticket, partition, operation, options, now));
         if !pending.is_write() && pending.options.read_mode == ReadMode::Local {
             pending.own_write = self.own_write(partition, shared).cloned();
+        }
+        if pending.is_write()
+            && shared.tracks_calls()
+            && let Some(index) = shared.replicas.index_of(partition)
+        {
+            pending.call_number = Some(id);
+            self.open_calls.open(index, id);
         }
         self.pending.insert(id, pending);
         self.attempt(id, now, shared);
@@ -179,8 +197,9 @@ impl Calls {
 
     /// Removes an operation and reports `result` to the caller unchanged. See [`Self::finish_reconciled`].
     fn finish(&mut self, id: u64, result: Result<Reply, CacheError>, shared: &mut Shared) {
-        if let Some(pending) = self.pending.remove(id) {
+        if let Some(mut pending) = self.pending.remove(id) {
             self.ready.remove(&id);
+            pending.stop_tracking(&mut self.open_calls, shared);
             self.own_writes.record(&pending, &result, &shared.replicas);
             shared.outbox.push(CacheEffect::Done { ticket: pending.ticket, result });
         }
@@ -189,8 +208,9 @@ impl Calls {
     /// Removes an operation without reporting a result.
     pub(super) fn abandon(&mut self, ticket: u64, shared: &mut Shared) {
         let Some(id) = self.pending.id_of(ticket) else { return };
-        let Some(pending) = self.pending.remove(id) else { return };
+        let Some(mut pending) = self.pending.remove(id) else { return };
         self.ready.remove(&id);
+        pending.stop_tracking(&mut self.open_calls, shared);
         if matches!(pending.state, State::AtReplica) {
             shared.replicas.forget_write(pending.partition, id);
         }
@@ -203,6 +223,21 @@ impl Calls {
             let is_unknown = self.pending.get(id).is_some_and(Pending::may_have_written);
             let error = if is_unknown { CacheError::Interrupted } else { CacheError::Stopped };
             self.finish(id, Err(error), shared);
+        }
+    }
+
+    /// Stops tracking the pending calls, because a node of release 0.2.0 has connected. It may get a replica, and would
+    /// not pass their results on. A call that needs its ID for the current attempt fails.
+    pub(super) fn stop_tracking(&mut self, shared: &mut Shared) {
+        for id in self.pending.tracked() {
+            let Some(pending) = self.pending.get_mut(id) else { continue };
+            pending.stop_tracking(&mut self.open_calls, shared);
+            if pending.doubts.is_repeated() && !pending.is_repeatable(shared) {
+                if matches!(pending.state, State::AtReplica) {
+                    shared.replicas.forget_write(pending.partition, id);
+                }
+                self.finish(id, Err(CacheError::Timeout { applied: Applied::Unknown }), shared);
+            }
         }
     }
 
@@ -220,7 +255,12 @@ impl Calls {
             self.ready.insert(id);
             return;
         }
-        let error = pending.deadline_error();
+        let error = match pending.deadline_error() {
+            CacheError::NotActive { .. } if pending.is_write() && shared.membership.is_sole_opener() => {
+                CacheError::NoReplica
+            }
+            error => error,
+        };
         #[cfg(feature = "consensus")]
         let error = match shared.replicas.strong() {
             Some(strong) => strong.explain(error),
@@ -352,6 +392,7 @@ impl Calls {
         pending.send_count = pending.send_count.saturating_add(1);
         let command = pending.operation.clone();
         let options = pending.forward_options(now, again);
+        let call = pending.tracked_call(&self.open_calls, shared);
         let remote_deadline = now.saturating_add(Duration::from_millis(options.patience_ms.into()));
         pending.last_send = LastSend { at: now, expires: repeatable_from, remote_deadline };
         let epoch = match pending.redirects.take_hint() {
@@ -363,7 +404,7 @@ impl Calls {
         // A guess or a hint may lead to a primary that does not know of its successor, as when a split heals.
         let latest = shared.replicas.of(partition).and_then(Replica::config).map(|config| &config.epoch);
         let epoch = if epoch.as_ref() < latest { latest.cloned() } else { epoch };
-        let forward = ForwardCommand { request: id, partition, command, options, epoch, expires_us };
+        let forward = ForwardCommand { request: id, partition, command, options, epoch, expires_us, call };
         shared.send_command(to, forward);
     }
 
@@ -411,14 +452,14 @@ impl Calls {
         let Some(pending) = self.pending.get_mut(id) else { return };
         pending.doubts.handle_attempt(false);
         let Command::Write(mut op) = pending.operation.clone() else { return };
-        let mode = pending.options.write_mode;
-        let deadline = pending.options.deadline;
+        let Options { write_mode: mode, deadline, .. } = pending.options;
+        let writer =
+            Writer { ticket: id, mode, deadline, call: pending.tracked_call(&self.open_calls, shared) };
         let started_at = pending.started_at;
         if let Err(error) = shared.prepare_write(index, &mut op, now) {
             return self.handle_refusal(id, error, now, shared);
         }
-        let begun = shared
-            .with_replica(index, now, |replica, context| replica.write(id, op, mode, deadline, context));
+        let begun = shared.with_replica(index, now, |replica, context| replica.write(op, writer, context));
         let Some(begun) = begun else { return };
         match begun {
             Ok(Some(reply)) => self.finish_reconciled(id, Ok(reply), shared),
@@ -524,7 +565,7 @@ impl Calls {
                 pending.redirects.set_hint(to, epoch.as_ref());
             }
             pending.slowest_refusal = pending.slowest_refusal.max(now.saturating_sub(sent_at));
-            pending.doubts.handle_refusal(to, *opening);
+            pending.doubts.handle_refusal(to, *opening, pending.call_number.is_some());
         }
         if !is_misdirected(&error) {
             self.finish_reconciled(id, Err(error), shared);
@@ -555,7 +596,7 @@ impl Calls {
 
     /// Returns `true` if a write that failed with `NotEnoughAcks` should be retried at the next primary.
     ///
-    /// It must be idempotent, outside a `Strong` cache, and within its deadline. It must also have failed
+    /// It must be repeatable, and within its deadline. It must also have failed
     /// before the primary's own deadline, which means that the primary stepped down. If the owners were
     /// merely slow, a retry would only add to their load.
     fn may_repeat(&self, id: u64, error: &CacheError, now: Duration, shared: &Shared) -> bool {
@@ -567,7 +608,7 @@ impl Calls {
             && pending.is_repeatable(shared)
     }
 
-    /// Retries a write under a new request ID, so that deduplication does not replay the first result.
+    /// Retries a write under a new request ID, so that the reply cache does not replay the failure.
     fn repeat(&mut self, id: u64, error: CacheError, now: Duration, shared: &mut Shared) {
         let Some(mut pending) = self.pending.remove(id) else { return };
         self.ready.remove(&id);
@@ -741,6 +782,7 @@ impl Calls {
                     options: options.clone(),
                     epoch: None,
                     expires_us: None,
+                    call: None,
                 };
                 shared.send_command(owner, forward);
             }

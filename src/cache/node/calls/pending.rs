@@ -10,7 +10,7 @@
 //!             └─ deadline, in any state: Done
 //! ```
 //!
-//! An idempotent write whose primary stepped down before enough owners confirmed it also returns to
+//! A repeatable write whose primary stepped down before enough owners confirmed it also returns to
 //! `Waiting`, under a new request ID. The caller sees that failure only if no retry succeeds.
 //!
 //! [`doubts`](super::doubts) decides where a write in doubt is sent again.
@@ -137,6 +137,8 @@ pub(super) struct Pending {
     /// The number of times that the operation was forwarded. It identifies the current send attempt.
     pub(super) send_count: u32,
     pub(super) redirects: Redirects,
+    /// The first request ID, if the call is tracked.
+    pub(super) call_number: Option<u64>,
     pub(super) doubts: Doubts,
     pub(super) last_send: LastSend,
     /// The longest time that a peer has taken to refuse the operation.
@@ -169,6 +171,7 @@ impl Pending {
             attempts: 0,
             send_count: 0,
             redirects: Redirects::default(),
+            call_number: None,
             doubts: Doubts::default(),
             last_send: LastSend::default(),
             slowest_refusal: Duration::ZERO,
@@ -236,8 +239,8 @@ impl Pending {
         }
     }
 
-    /// Corrects a result for the earlier attempts that may have taken effect: a repeated delete's count becomes
-    /// `Uncounted`, and an error never claims that nothing changed.
+    /// Corrects a result for the earlier attempts that may have taken effect: the count of a repeated delete that is
+    /// not tracked becomes `Uncounted`, and an error never claims that nothing changed.
     pub(super) fn reconcile(
         &self,
         result: Result<Reply, CacheError>,
@@ -246,6 +249,7 @@ impl Pending {
         match result {
             Ok(reply)
                 if self.doubts.is_repeated()
+                    && self.call_number.is_none()
                     && !self.is_exact(&reply.outcome, settings.config.table.is_set()) =>
             {
                 // The delete succeeded. Keep its version, so that a session can record it.
@@ -463,6 +467,10 @@ impl PendingTable {
             }
         }
         self.wakes.range(..=(now, u64::MAX)).map(|(_, id)| *id).collect()
+    }
+
+    pub(super) fn tracked(&self) -> Vec<u64> {
+        self.all.ids_where(|pending| pending.call_number.is_some())
     }
 
     pub(super) fn ids(&self) -> Vec<u64> {

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! forward 40  request partition attempt timeout_ms modes (epoch) count at_least* put 0 records | get 1 key
-//!                 | expiring 2 expires_us (put 0 records | other 1 postcard)
+//!                 | expiring 2 expires_us write | tracked 3 is_repeat call (expiring 2 expires_us | never 0) write
 //! answer  41  request attempt   version   written 0 count | removed 1 count | records 2 records
 //! append  42  partition session   epoch all_have prev   awaited count (version record)*
 //! ack     43  partition session   epoch end whole
@@ -12,15 +12,16 @@
 //! version     none 0 | unchanged 1 | incremented 2 | same epoch 3 seq | new epoch 4 epoch seq
 //! epoch       counter incarnation length name
 //! records     count record*
+//! write       put 0 records | other 1 postcard
 //! ```
 //! Message tags are hexadecimal. Integers are varints, except for an expiry and an epoch's counter and incarnation,
 //! which are large and take eight little-endian bytes each. Records and keys use the term encoding. The tags do not
 //! overlap with those of the general encoding, which carries all other messages, including errors, matches and appends
-//! that contain a delete.
+//! that contain a delete. [`tracked`] has the encoding of a call.
 
 use std::borrow::Cow;
 
-use super::CodecError;
+use super::{CodecError, tracked};
 use crate::cache::config::{ReadMode, WriteMode};
 use crate::cache::node::commands::ForwardCommand;
 use crate::cache::node::message::{CacheMessage, ForwardOptions};
@@ -29,7 +30,7 @@ use crate::cache::operation::{
     Command, Operation, Outcome, ReadCommand, ReadOp, Reply, WriteCommand, WriteOp,
 };
 use crate::cache::partition::PartitionId;
-use crate::cache::replica::{ReplicaMessage, Writes};
+use crate::cache::replica::{AppendedCalls, ReplicaMessage, TrackedCall, Writes};
 use crate::cache::store::Write;
 use crate::cache::term::{Reader, Record, TermError, utf8, write_term, write_varint};
 use crate::cache::version::{Epoch, Version};
@@ -43,7 +44,10 @@ const ACK: u8 = 0x43;
 const PUT: u8 = 0;
 const GET: u8 = 1;
 const EXPIRING: u8 = 2;
-/// Follows `EXPIRING` instead of `PUT`.
+const TRACKED: u8 = 3;
+/// Follows a tracked call instead of `EXPIRING`.
+const NEVER: u8 = 0;
+/// Precedes a write that is no put.
 const OTHER: u8 = 1;
 
 const WRITTEN: u8 = 0;
@@ -112,16 +116,24 @@ pub(in crate::cache::node) fn write_lookup(forward: &ForwardCommand, out: &mut V
     true
 }
 
-/// Appends a forwarded write with its expiry. `out` is unchanged after an error.
-pub(in crate::cache::node) fn write_expiring(
+/// Appends a forwarded write that expires or is tracked. `out` is unchanged after an error.
+pub(in crate::cache::node) fn write_repeatable(
     forward: &ForwardCommand,
-    expires_us: i64,
     out: &mut Vec<u8>,
 ) -> Result<(), CodecError> {
     let length = out.len();
     write_forward_header(forward.request, forward.partition, &forward.options, forward.epoch.as_ref(), out);
-    out.push(EXPIRING);
-    out.extend_from_slice(&expires_us.to_le_bytes());
+    if let Some(call) = forward.call {
+        out.extend_from_slice(&[TRACKED, call.is_repeat.into()]);
+        tracked::write_call(call.id, out);
+    }
+    match forward.expires_us {
+        Some(expires_us) => {
+            out.push(EXPIRING);
+            out.extend_from_slice(&expires_us.to_le_bytes());
+        }
+        None => out.push(NEVER),
+    }
     let written = match &forward.command {
         Command::Write(WriteCommand::Basic(WriteOp::Put(records))) => {
             out.push(PUT);
@@ -302,7 +314,8 @@ pub(in crate::cache::node) fn read(reader: &mut Reader<'_>) -> Result<Message, T
                     decoder.version(reader)?.ok_or_else(|| TermError::malformed("missing version"))?;
                 entries.push((version, Write::Put(reader.record()?)));
             }
-            let message = ReplicaMessage::Append { epoch, prev, entries, all_have, awaited };
+            let calls = AppendedCalls::new();
+            let message = ReplicaMessage::Append { epoch, prev, entries, all_have, awaited, calls };
             Ok(CacheMessage::Replica { partition, session, message }.into())
         }
         ACK => {
@@ -356,32 +369,32 @@ fn read_forward(reader: &mut Reader<'_>) -> Result<Message, TermError> {
     }
     let again = modes & AGAIN != 0;
     let options = ForwardOptions { write_mode, read_mode, at_least, patience_ms, again, attempt };
-    match reader.byte()? {
+    let (command, expires_us, call) = match reader.byte()? {
         PUT => {
             let operation = Operation::Write(WriteOp::Put(read_records(reader)?));
-            Ok(CacheMessage::Forward { request, partition, operation, options, epoch }.into())
+            return Ok(CacheMessage::Forward { request, partition, operation, options, epoch }.into());
         }
-        GET => {
-            let command = ReadCommand::Lookup(reader.encoded_term()?).into();
-            Ok(Message::Command(ForwardCommand {
-                request,
-                partition,
-                command,
-                options,
-                epoch,
-                expires_us: None,
-            }))
-        }
+        GET => (ReadCommand::Lookup(reader.encoded_term()?).into(), None, None),
         EXPIRING => {
-            let expires_us = Some(reader.u64_le()? as i64);
-            let command = read_write(reader)?;
-            Ok(Message::Command(ForwardCommand { request, partition, command, options, epoch, expires_us }))
+            let expires_us = reader.u64_le()? as i64;
+            (read_write(reader)?, Some(expires_us), None)
         }
-        _ => Err(TermError::malformed("unknown operation")),
-    }
+        TRACKED => {
+            let is_repeat = read_flag(reader)?;
+            let id = tracked::read_call(reader)?;
+            let expires_us = match reader.byte()? {
+                EXPIRING => Some(reader.u64_le()? as i64),
+                NEVER => None,
+                _ => return Err(TermError::malformed("unknown expiry")),
+            };
+            (read_write(reader)?, expires_us, Some(TrackedCall { id, is_repeat }))
+        }
+        _ => return Err(TermError::malformed("unknown operation")),
+    };
+    Ok(Message::Command(ForwardCommand { request, partition, command, options, epoch, expires_us, call }))
 }
 
-/// Decodes the write of a forward that has an expiry: a compact put, or any other write in postcard.
+/// Decodes the write of a forward that expires or is tracked: a compact put, or any other write in postcard.
 #[inline]
 fn read_write(reader: &mut Reader<'_>) -> Result<Command, TermError> {
     match reader.byte()? {
@@ -394,7 +407,7 @@ fn read_write(reader: &mut Reader<'_>) -> Result<Command, TermError> {
             *reader = Reader::new(rest);
             Ok(command)
         }
-        Ok((Command::Read(_), _)) => Err(TermError::malformed("a read with an expiry")),
+        Ok((Command::Read(_), _)) => Err(TermError::malformed("a read in place of a write")),
         Err(error) => Err(TermError::malformed(&error.to_string())),
     }
 }
@@ -431,7 +444,7 @@ fn read_flag(reader: &mut Reader<'_>) -> Result<bool, TermError> {
 }
 
 #[inline]
-fn read_u32(reader: &mut Reader<'_>) -> Result<u32, TermError> {
+pub(super) fn read_u32(reader: &mut Reader<'_>) -> Result<u32, TermError> {
     u32::try_from(reader.varint()?).map_err(|_| TermError::malformed("integer is out of range for u32"))
 }
 

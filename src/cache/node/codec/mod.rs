@@ -15,6 +15,7 @@ use crate::cache::term::write_postcard;
 pub(crate) mod body;
 pub(super) mod compact;
 pub(crate) mod compression;
+pub(super) mod tracked;
 
 /// A cache message could not be decoded or encoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -44,6 +45,7 @@ pub(crate) const MAX_MESSAGES: usize = 128 << 10;
 /// [`CodecError::Unwritable`]; `out` is then unchanged.
 pub(crate) fn encode(message: &CacheMessage, out: &mut Vec<u8>) -> Result<(), CodecError> {
     let length = out.len();
+    tracked::write_calls(message, out);
     let written = match compact::write(message, out) {
         Ok(true) => Ok(()),
         Ok(false) => write_postcard(message, out).map_err(|error| error.to_string()),

@@ -68,6 +68,7 @@ pub(crate) fn samples() -> Vec<CacheMessage> {
             prev: Some(version.clone()),
             entries,
             awaited: all_have.is_some(),
+            calls: Default::default(),
             all_have,
         },
     };

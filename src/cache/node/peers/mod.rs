@@ -127,6 +127,8 @@ pub(super) struct Peers {
     known: VecMap<Peer, PeerState>,
     /// The joining nodes whose links failed, each with the end of its [`LINGER`] period.
     lingering: VecMap<Peer, Duration>,
+    /// The peers of release 0.2.0 that are connected, or may have a replica although they are not.
+    of_older_release: VecSet<Peer>,
     /// Some peer has announced matching options since the cache was opened.
     met_participant: bool,
     /// Some peer has announced conflicting options since the cache was opened.
@@ -146,6 +148,7 @@ impl Peers {
             view: VecSet::new(),
             known: VecMap::new(),
             lingering: VecMap::new(),
+            of_older_release: VecSet::new(),
             met_participant: false,
             met_mismatch: false,
         }
@@ -195,6 +198,16 @@ impl Peers {
 
     pub(super) fn is_linked(&self, peer: &Peer) -> bool {
         self.known.get(peer).is_some_and(|known| known.link)
+    }
+
+    #[inline]
+    pub(super) fn has_older_release(&self) -> bool {
+        !self.of_older_release.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn is_of_older_release(&self, peer: &Peer) -> bool {
+        self.of_older_release.contains(peer)
     }
 
     /// Returns `true` if this node is draining.
@@ -370,6 +383,16 @@ impl Peers {
         known.link = true;
         known.zone = zone.cloned();
         Some(self.hello(config.terms(), false))
+    }
+
+    /// Records that `peer`, whose link is about to come up, is of release 0.2.0.
+    pub(super) fn handle_older_release(&mut self, peer: &Peer) {
+        self.of_older_release.insert(peer.clone());
+    }
+
+    /// Forgets the peers of release 0.2.0 that have left, unless `is_awaited` selects them.
+    pub(super) fn prune_older_release(&mut self, is_awaited: impl Fn(&Peer) -> bool) {
+        self.of_older_release.retain(|peer| self.known.contains_key(peer) || is_awaited(peer));
     }
 
     /// Records the zone of this node.

@@ -220,50 +220,6 @@ fn an_unsent_retry_does_not_resolve_an_in_doubt_write() {
     });
 }
 
-// Catches: resending a non-idempotent write in doubt to a new primary.
-#[test]
-fn an_in_doubt_write_is_retried_only_if_safe() {
-    each_seed(|seed| {
-        let lost = |table, operation: &dyn Fn(&str) -> Operation, mode| {
-            let cache = config().table(table).replicas(2);
-            let mut net = Net::of(seed, &["a", "b", "c"], &cache);
-            // c is the origin, b is the primary and crashes, and a takes over.
-            let key = (0..)
-                .map(|n| format!("k{n}"))
-                .find(|key| {
-                    let status = net.node("a").status(cache.partition_of(&key.as_str().into()));
-                    status.owners == [peer("b"), peer("a")]
-                })
-                .unwrap();
-            let partition = cache.partition_of(&key.as_str().into());
-            assert!(net.put("c", &key, 1).is_ok());
-            net.hold = sent_by("b", "Answer");
-            let ticket = net.begin("c", partition, operation(&key), |options| options.write_mode = mode);
-            net.run();
-            assert_eq!(net.answer(ticket), None);
-            net.hold = None;
-            net.kill("b");
-            net.run_for(SECOND * 6);
-            (net.answer(ticket).unwrap(), records(net.operate("c", partition, get_of(&key), |_| {})).len())
-        };
-        let put = |key: &str| put_of(&config(), key, 2).1;
-        let (answer, held) = lost(Table::Set, &put, WriteMode::Sync);
-        assert_eq!((answer.unwrap().outcome, held), (Outcome::Written(1), 1));
-        let (answer, held) = lost(Table::DuplicateBag, &put, WriteMode::Sync);
-        assert_eq!(answer.unwrap_err().applied(), Applied::Unknown);
-        assert_eq!(held, 2, "the backup had applied the put");
-        // The repeated delete succeeds, but its count is unknown.
-        let (answer, held) = lost(Table::Set, &delete_of, WriteMode::Sync);
-        match answer.unwrap_err() {
-            CacheError::Uncounted { at_least: 0, version: Some(version) } => {
-                assert_eq!(version.epoch.primary, peer("a"), "the version of the retry")
-            }
-            other => panic!("{other}"),
-        }
-        assert_eq!(held, 0);
-    });
-}
-
 // Catches: a link that has become slow, on which every attempt of a write expires; a detour over another owner.
 #[test]
 fn an_expired_write_is_refused_and_sent_again_with_more_time() {

@@ -61,7 +61,9 @@ fn a_resent_increment_returns_its_first_result() {
 #[test]
 fn a_basic_write_travels_as_a_forward() {
     let mut net = Net::of(1, &["a", "b"], &config().table(Table::DuplicateBag));
-    assert_eq!(net.call(net.roles().1, put(record!["k", 1])), Some(Ok(Outcome::Written(1))));
+    let (primary, caller) = net.roles();
+    net.with(caller, |node, _| node.handle_older_release(&peer(primary)));
+    assert_eq!(net.call(caller, put(record!["k", 1])), Some(Ok(Outcome::Written(1))));
     assert!(net.sent.iter().any(|(_, _, sent)| matches!(sent, Message::Base(CacheMessage::Forward { .. }))));
 }
 
@@ -121,6 +123,7 @@ fn golden_bytes_of_the_commands() {
             options,
             epoch: None,
             expires_us: None,
+            call: None,
         };
         let check = |forward: ForwardCommand, golden: &str| {
             let message = Message::Command(forward);

@@ -93,6 +93,9 @@ fn write_the_corpora() {
     }
     #[cfg(feature = "consensus")]
     write_the_strong_corpus(&folder);
+    for (n, message) in golden::tracked_calls().iter().enumerate() {
+        std::fs::write(folder.join("cache_message").join(format!("tracked_{n}")), encode(message)).unwrap();
+    }
     for (n, message) in codec::tests::samples().into_iter().enumerate() {
         let mut bytes = Vec::new();
         codec::encode(&message, &mut bytes).unwrap();

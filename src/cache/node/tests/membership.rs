@@ -75,7 +75,7 @@ fn startup_waits_until_every_peer_has_announced_its_participation() {
     // Now b announces that it does not have the cache open.
     net.with("a", |node, now| node.receive(&peer("b"), CacheMessage::NotOpen.into(), now));
     net.run_for(SECOND);
-    assert_eq!(net.put("a", key, 1).map(|reply| reply.outcome), Ok(Outcome::Written(1)));
+    assert_eq!((net.get("a", key), net.put("a", key, 1)), (None, Err(CacheError::NoReplica)));
     assert_eq!(owners(&net, "a"), BTreeSet::from(["a".into()]));
 }
 

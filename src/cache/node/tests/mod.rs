@@ -20,6 +20,7 @@ mod commands;
 mod corpus;
 mod golden;
 mod membership;
+mod repeats;
 mod replication;
 #[cfg(feature = "consensus")]
 mod strong_mode;

@@ -114,6 +114,7 @@ fn out_of_range_counters_are_refused_in_every_field() {
         entries: smallvec![(version, write)],
         all_have: None,
         awaited: true,
+        calls: Default::default(),
     };
     let whole = Lineage::default();
     let refused = [

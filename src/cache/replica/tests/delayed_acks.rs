@@ -80,7 +80,9 @@ fn put_1kb(net: &mut Net, primary: &Peer, key: i64) {
     let op = WriteOp::Put(vec![record![key, "x".repeat(1000)]]);
     let deadline = net.now + Duration::from_secs(5);
     let write = |replica: &mut Replica, ctx: Context<'_>| {
-        replica.write(1, &op, WriteMode::Async, deadline, ctx).unwrap()
+        replica
+            .write(&(&op).into(), Writer { ticket: 1, mode: WriteMode::Async, deadline, call: None }, ctx)
+            .unwrap()
     };
     assert!(net.with(primary, write).is_some());
 }
@@ -126,7 +128,9 @@ fn a_large_write_does_not_wait_for_a_late_acknowledgement() {
     let op = WriteOp::Put(vec![record![9, "x".repeat(1 << 20)]]);
     let deadline = net.now + Duration::from_secs(5);
     let write = |replica: &mut Replica, ctx: Context<'_>| {
-        replica.write(1, &op, WriteMode::Sync, deadline, ctx).unwrap()
+        replica
+            .write(&(&op).into(), Writer { ticket: 1, mode: WriteMode::Sync, deadline, call: None }, ctx)
+            .unwrap()
     };
     net.with(&primary, write);
     net.deliver_queued(&primary, &follower);

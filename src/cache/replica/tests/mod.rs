@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::cache::config::WriteMode;
+use crate::cache::error::CacheError;
 use crate::cache::operation::Reply;
 use crate::cache::operation::WriteOp;
 use crate::cache::store::Loser;
@@ -165,7 +167,10 @@ impl Net {
                 }
                 ReplicaEffect::Event(CacheEvent::Conflict { loser, .. }) => self.losers.push(loser),
                 ReplicaEffect::Event(CacheEvent::Discarded { .. }) => self.discarded += 1,
-                ReplicaEffect::SendPurged { .. } | ReplicaEffect::Event(_) | ReplicaEffect::Changed => {}
+                ReplicaEffect::SendPurged { .. }
+                | ReplicaEffect::SendCallResults { .. }
+                | ReplicaEffect::Event(_)
+                | ReplicaEffect::Changed => {}
                 #[cfg(feature = "consensus")]
                 ReplicaEffect::Strong(_) => {
                     unreachable!("an effect of a `Strong` replica")
@@ -308,7 +313,9 @@ impl Net {
             WriteOp::DeleteKeys(vec![key.into()])
         };
         let deadline = self.now + Duration::from_secs(5);
-        let reply = self.with(at, |replica, ctx| replica.write(ticket, &op, mode, deadline, ctx))?;
+        let reply = self.with(at, |replica, ctx| {
+            replica.write(&(&op).into(), Writer { ticket, mode, deadline, call: None }, ctx)
+        })?;
         if let Some(reply) = reply {
             assert!(self.answers.insert(ticket, Ok(reply)).is_none(), "write answered twice");
         }

@@ -507,6 +507,9 @@ impl Cluster {
                 "n{place}#{} {state} settled {settled}, view {view:?}\n",
                 slot.incarnation
             ));
+            for readiness in slot.nodes.iter().map(|node| node.readiness()).filter(|it| !it.is_ready()) {
+                text.push_str(&format!("  not ready: {readiness:?}\n"));
+            }
             for partition in self.partitions() {
                 let Some(status) = self.status(place, partition) else { continue };
                 let store = self.store(place, partition);

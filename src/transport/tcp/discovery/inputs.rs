@@ -24,6 +24,13 @@ impl AddressBook {
         self.first_round.set_retrying(retrying);
     }
 
+    /// Sets whether this node waits for more of its seeds. Their names are then looked up although they lead to a node.
+    pub(crate) fn set_lacks_seeds(&mut self, lacks_seeds: bool, now: Time) {
+        if std::mem::replace(&mut self.lacks_seeds, lacks_seeds) != lacks_seeds {
+            self.outputs.finish_planning(Some(now));
+        }
+    }
+
     /// Handles the result of a lookup. An empty answer means that it failed.
     pub(crate) fn handle_resolved(&mut self, name: &str, answer: &[SocketAddr], now: Time) {
         self.tick(now);

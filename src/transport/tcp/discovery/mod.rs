@@ -70,6 +70,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::transport::driver::Seeds;
 use crate::types::{NodeId, Peer, VecMap};
 pub(crate) use address::Address;
 use first_round::FirstRound;
@@ -221,6 +222,10 @@ pub(crate) struct AddressBook {
     now: Time,
     first_round: FirstRound,
     sources: Sources,
+    /// True if the advertised address is a seed.
+    is_own_seed: bool,
+    /// True while the node waits for more of its seeds.
+    lacks_seeds: bool,
     entries: VecMap<Address, Entry>,
     probes: ProbeSchedule,
     nodes: Nodes,
@@ -251,6 +256,8 @@ impl AddressBook {
             now: Time::ZERO,
             first_round: FirstRound::default(),
             sources: Sources::default(),
+            is_own_seed: false,
+            lacks_seeds: false,
             entries: VecMap::new(),
             probes: ProbeSchedule::default(),
             nodes: Nodes::default(),
@@ -322,18 +329,28 @@ impl AddressBook {
         others.map(Address::to_string).chain(self.sources.unresolved().map(str::to_owned)).collect()
     }
 
-    /// Returns the seeds' addresses that lead neither to a linked node nor to the local one, and the unresolved names.
-    /// A name with both IP families contributes only the addresses of one, so that each node is counted once.
-    pub(crate) fn silent_seeds(&self) -> Vec<String> {
-        let mut silent: Vec<String> = self.sources.unresolved().map(str::to_owned).collect();
+    /// Returns the seeds. The silent ones are the addresses that lead neither to a linked node nor to the local one,
+    /// and the unresolved names. A name with both IP families contributes only the addresses of one, so that each node
+    /// is counted once.
+    pub(crate) fn seeds(&self) -> Seeds {
+        let mut seeds =
+            Seeds { silent: self.sources.unresolved().map(str::to_owned).collect(), ..Seeds::default() };
+        if self.is_own_seed || self.sources.include_own() {
+            seeds.found.insert(self.me.node.clone());
+        }
         for (address, entry) in &self.entries {
-            let is_seed = entry.seed || self.sources.contains(address);
-            let is_duplicate = self.sources.is_second_family(address, &self.advertise);
-            if is_seed && !is_duplicate && !self.is_own(address) && !self.leads_to_live_node(entry) {
-                silent.push(address.to_string());
+            if !entry.seed && !self.sources.contains(address) {
+                continue;
+            }
+            if self.is_own(address) {
+                seeds.found.insert(self.me.node.clone());
+            } else if self.leads_to_live_node(entry) {
+                seeds.found.extend(entry.node.clone());
+            } else if !self.sources.is_second_family(address, &self.advertise) {
+                seeds.silent.push(address.to_string());
             }
         }
-        silent
+        seeds
     }
 
     /// Returns whether `address` leads to the local node. The IPv4 and the IPv6 loopback address count as one, because
@@ -361,7 +378,9 @@ impl AddressBook {
 
     /// Adds an address that is never forgotten, unless it is this node's advertised address.
     fn add_seed(&mut self, address: Address) {
-        if address != self.advertise {
+        if address == self.advertise {
+            self.is_own_seed = true;
+        } else {
             self.entries.entry(address).or_default().seed = true;
         }
     }

@@ -104,7 +104,7 @@ impl AddressBook {
 
     /// Starts the name lookups that are due. Returns the time of the next one.
     fn plan_lookups(&mut self) -> Option<Time> {
-        let is_found = |address: &Address| is_found(&self.entries, &self.nodes, address);
+        let is_found = |address: &Address| !self.lacks_seeds && is_found(&self.entries, &self.nodes, address);
         self.sources.start_due_lookups(is_found, &mut self.outputs, self.now)
     }
 

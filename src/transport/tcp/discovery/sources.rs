@@ -1,8 +1,8 @@
 //! The seed names and DNS names: when each is looked up, and the addresses that it last resolved to.
 //!
-//! A DNS name is looked up at a fixed interval. A seed's name is retried only while it leads to no node. Apart from
-//! that it is probed at a falling rate, in case it is a rotating record. Each `is_found` parameter tells whether one
-//! address leads to a node.
+//! A DNS name is looked up at a fixed interval. A seed's name is retried only while it leads to no node, or the
+//! node waits for more seeds. Apart from that it is probed at a falling rate, in case it is a rotating record. Each
+//! `is_found` parameter tells whether one address leads to a node.
 
 use std::time::Duration;
 
@@ -77,6 +77,11 @@ impl Sources {
         let mut names = self.0.iter().filter(|source| source.addresses.contains(address));
         !is_own_family(address)
             && names.any(|source| source.own || source.addresses.iter().any(is_own_family))
+    }
+
+    /// Returns whether the latest answer for any name includes the advertised address.
+    pub(super) fn include_own(&self) -> bool {
+        self.0.iter().any(|source| source.own)
     }
 
     /// Returns whether every name has been looked up, successfully or not.

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_router::cache::{Applied, CacheStats};
 use muster_router::history::{History, HistoryConfig, HistoryEvent, Position, Start};
-use muster_router::testing::cache::{majority_of, zone_of};
+use muster_router::testing::cache::{accepts_replacements, majority_of, zone_of};
 use muster_router::testing::history::stored_payloads;
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::{Fault, Network};
@@ -538,7 +538,7 @@ impl World {
 
     async fn start(&self, node: usize) -> Muster {
         let transport = self.network.node(self.name(node));
-        let mut config = Config::default();
+        let mut config = Config::default().accept_replacements(accepts_replacements(self.seed));
         config.zone = zone_of(self.seed, node, self.opened.borrow().len() as u64);
         self.log(format!("start {} in zone {:?}", self.name(node), config.zone));
         let muster = Muster::builder("sim").config(config).transport(transport).start().await.unwrap();
