@@ -139,9 +139,9 @@ fn a_write_survives_the_crash_of_a_primary_whose_clock_is_unknown() {
     });
 }
 
-// Catches: a replica that offers nothing and does not say so, which leaves the primary's merge open for good.
+// Catches: merging a write that was never acknowledged, although its caller may have repeated it elsewhere.
 #[test]
-fn a_former_primary_that_is_no_longer_wanted_ends_its_merge_without_an_offer() {
+fn a_former_primary_offers_no_unacknowledged_write() {
     each_seed(|seed| {
         let (mut net, partition, key) = cluster(seed, &config());
         net.put("b", &key, 1).unwrap();

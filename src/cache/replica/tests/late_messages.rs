@@ -145,3 +145,26 @@ fn a_position_that_crosses_a_new_config_restarts_the_transfer() {
         net.check();
     }
 }
+
+// Catches: a replica that offers nothing and does not say so, which leaves the primary's merge open for good
+#[test]
+fn a_replica_without_a_stream_ends_its_merge_although_it_offers_nothing() {
+    let mut net = Net::new(1, &NAMES[..3], config(2));
+    net.settle();
+    let primary = net.primary().unwrap();
+    let owners = net.nodes[&primary].replica.config().unwrap().owners.clone();
+    let outsider = net.peers().into_iter().find(|peer| !owners.contains(peer)).unwrap();
+    net.with(&outsider, |replica, ctx| {
+        replica.store.open_epoch(&Epoch::new(1, outsider.clone()), None).unwrap();
+        let version = replica.store.next_version().unwrap();
+        replica.store.apply(&crate::cache::store::Write::Put(record![1, 1]), &version, ctx.now).unwrap();
+        (replica.log, replica.whole, replica.unanswered_from) = (Log::from(Some(version)), true, Some(1));
+        replica.send_position(&primary);
+    });
+    net.deliver_queued(&outsider, &primary);
+    assert!(net.nodes[&primary].replica.is_merging());
+    net.deliver_queued(&primary, &outsider);
+    net.deliver_queued(&outsider, &primary);
+    assert!(!net.nodes[&primary].replica.is_merging(), "{}", net.dump());
+    assert_eq!(net.held(1), None);
+}
