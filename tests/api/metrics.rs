@@ -160,7 +160,7 @@ async fn every_metric_is_documented_and_no_label_grows_with_groups() {
     let a =
         muster_router::Muster::builder("rooms").transport(network.node("a")).zone("z").start().await.unwrap();
     let _peer = start(&network, "b").await;
-    let cache = a.cache(muster_router::cache::CacheConfig::new("users")).await.unwrap();
+    let cache = a.cache(muster_router::cache::CacheConfig::new("users").replicas(1)).await.unwrap();
     let _serving = a.serve_actors("quiet", |mut context: Context<Quiet>, _| async move {
         while let Event::Message(..) = context.next().await {}
         Ok(())
