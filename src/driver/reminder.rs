@@ -8,7 +8,8 @@ use super::readiness::Reason;
 use crate::runtime::sync::Mutex;
 use crate::types::{Peer, VecSet};
 
-/// A check visits all partitions of the caches.
+/// A check visits all partitions of the caches. A node that waits checks on every tick, so that it cannot take two
+/// short outages for a long one.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -30,9 +31,9 @@ impl Reminder {
         }
         let reasons = reasons_to_wait(driver);
         let mut times = self.0.lock();
-        times.check_at = now.saturating_add(CHECK_INTERVAL);
         // The transport warns of the seeds if none has answered.
         if reasons.is_empty() || reasons == [Reason::StartedAlone] {
+            times.check_at = now.saturating_add(CHECK_INTERVAL);
             times.remind_at = None;
             return;
         }
