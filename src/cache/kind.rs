@@ -14,7 +14,7 @@ pub(crate) fn is_empty_head(key: &[u8]) -> bool {
 pub(crate) enum CacheKind {
     /// Independent records, which are evicted and merged key by key.
     Records,
-    /// Append-only [logs](super::operation::log). They are trimmed from their oldest records. The sides of a split
+    /// Append-only [logs](super::legacy_log). They are trimmed from their oldest records. The sides of a split
     /// append under different keys, so the deletes of one side never concern the other's.
     Logs,
 }

@@ -269,7 +269,7 @@
 //! A cache fails to open if its records or snapshot chunks (`chunk_bytes`) would not fit in the transport's frames.
 
 // Terms, beside those above and in the glossary of `guide/internals.md`. `node`, `replica`, `consensus`, `store`,
-// `operation::log` and `driver` add their own, and `crate::majority` has those of the vote.
+// `logs` and `driver` add their own, and `crate::majority` has those of the vote.
 //
 // * A *participant* is a member of the view that has the cache open with matching options. The scope also includes the
 //   other nodes. An *opening* is one period in which a node has the cache open, and has a number of its own.
@@ -298,6 +298,10 @@ pub(crate) mod consensus;
 pub(crate) mod driver;
 pub mod error;
 pub(crate) mod kind;
+#[cfg_attr(not(feature = "history"), allow(dead_code, reason = "the wire format has no features"))]
+pub(crate) mod legacy_log;
+#[cfg_attr(not(feature = "history"), allow(dead_code, reason = "the wire format has no features"))]
+pub(crate) mod logs;
 pub(crate) mod node;
 pub(crate) mod operation;
 pub mod partition;

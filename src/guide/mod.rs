@@ -243,7 +243,7 @@ pub mod inbox {
 pub mod internals {
     //! [`actors/task.rs`]: ../../../src/muster_router/actors/task.rs.html
     //! [`cache/node/read_lease.rs`]: ../../../src/muster_router/cache/node/read_lease.rs.html
-    //! [`cache/operation/log/append.rs`]: ../../../src/muster_router/cache/operation/log/append.rs.html
+    //! [`cache/legacy_log/append.rs`]: ../../../src/muster_router/cache/legacy_log/append.rs.html
     //! [`cache/replica/writes.rs`]: ../../../src/muster_router/cache/replica/writes.rs.html
     //! [`cache/replica/takeover.rs`]: ../../../src/muster_router/cache/replica/takeover.rs.html
     //! [`delivery/admission.rs`]: ../../../src/muster_router/delivery/admission.rs.html

@@ -9,7 +9,8 @@ use super::position::Tag;
 use super::rules::{Mutation, Rules};
 use super::window::Content;
 use super::{HistoryEvent, HistoryMessage, Position, Reset, ResetCause, Start};
-use crate::cache::operation::log::{Extent, LogPage, Mark};
+use crate::cache::legacy_log::{Extent, LogPage};
+use crate::cache::logs::Mark;
 
 /// The number of earlier epochs that a cursor remembers.
 const TRAIL_LEN: usize = 8;

@@ -13,7 +13,8 @@ use tokio::time::timeout;
 use super::notice::{Notice, broadcast};
 use super::shared::Shared;
 use super::{HistoryError, follower};
-use crate::cache::operation::log::{Action, Edit};
+use crate::cache::legacy_log::Action;
+use crate::cache::logs::Edit;
 use crate::cache::{Applied, CacheError};
 use crate::types::Group;
 

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::Position;
-use crate::cache::operation::log::Headers;
+use crate::cache::logs::Headers;
 
 /// The beginning of a subscription or a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

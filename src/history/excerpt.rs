@@ -5,7 +5,8 @@ use super::position::Tag;
 use super::shared::Shared;
 use super::{HistoryError, HistoryMessage, Mark, Start};
 use crate::cache::CacheError;
-use crate::cache::operation::log::{Action, BATCH_LEN, Extent, LogPage};
+use crate::cache::legacy_log::{Action, Extent, LogPage};
+use crate::cache::logs::BATCH_LEN;
 use crate::types::Group;
 
 /// The messages after an offset, oldest first, or those before it, newest first.

@@ -11,7 +11,7 @@ use futures_core::Stream;
 
 use super::HistoryError;
 use super::shared::Shared;
-use crate::cache::operation::log::Listing;
+use crate::cache::legacy_log::Listing;
 use crate::cache::{CacheError, PartitionId};
 use crate::driver::readiness::Reason;
 use crate::runtime::coop;

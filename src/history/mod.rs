@@ -200,13 +200,13 @@
 //! cannot tell what has changed: in a new epoch, after an eviction in its partition, or after writes to more than about
 //! 150 of the partition's groups since the last check.
 
-// `cache::operation::log` stores the messages, `publisher` appends and broadcasts them, and `follower` runs
+// `cache::legacy_log` stores the messages, `publisher` appends and broadcasts them, and `follower` runs
 // one sans-IO `feed` per group, which each subscription reads with its own `cursor`. After a network split,
 // `sweeper` starts the merges. `checker` finds the feeds that have missed something, `edits` removes
 // messages, `pages` and `excerpt` read ranges of them, and `groups` lists the groups. `buffers` limits the memory of all feeds,
 // `key_budget` that of each sender's idempotency keys, and `group_quota` that of its small groups.
 //
-// Terms, beside those of `cache::operation::log`, such as mark, extent, edit and stamp:
+// Terms, beside those of `cache::logs`, such as mark, extent, edit and stamp:
 //
 // * A group's *log* holds its messages in the cache. An *append* stores a *batch* of them, and a *page* is the result
 //   of one read.
@@ -255,9 +255,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cache::operation::log::Edit;
+use crate::cache::logs::Edit;
 #[cfg(feature = "centrifuge")]
-pub(crate) use crate::cache::operation::log::Mark;
+pub(crate) use crate::cache::logs::Mark;
 use crate::cache::{CacheError, CacheNotReady, CacheStats};
 use crate::driver::random_seed;
 use crate::muster::Muster;

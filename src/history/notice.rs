@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::cache::operation::log::{HeaderTable, Headers, Mark, Trailer};
+use crate::cache::logs::{HeaderTable, Headers, Mark, Trailer};
 use crate::node::relay::{Audience, NewCast};
 use crate::types::Group;
 

@@ -8,7 +8,8 @@ use super::rules::Mutation;
 use super::shared::Shared;
 use super::{HistoryError, HistoryEvent, HistoryMessage, HistoryPage, Position, Reset, ResetCause, Start};
 use crate::cache::CacheError;
-use crate::cache::operation::log::{Action, BATCH_LEN, Extent, LogPage};
+use crate::cache::legacy_log::{Action, Extent, LogPage};
+use crate::cache::logs::BATCH_LEN;
 use crate::runtime::coop;
 use crate::types::Group;
 

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::cache::operation::log::Mark;
+use crate::cache::logs::Mark;
 
 const BYTES_LEN: usize = 24;
 const TEXT_LEN: usize = 32;

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 
 use super::extension::Accepted;
 use super::{HistoryConfig, HistoryError};
-use crate::cache::operation::log::{BATCH_BYTES, BATCH_LEN, Headers, Mark};
+use crate::cache::logs::{BATCH_BYTES, BATCH_LEN, Headers, Mark};
 use crate::node::hashing::SeededState;
 use crate::types::Group;
 

@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::feed::MIN_INTERVAL;
 use super::interval::{GrowingInterval, MAX_INTERVAL};
-use crate::cache::operation::log::Mark;
+use crate::cache::logs::Mark;
 use crate::cache::{PartitionId, Version};
 use crate::types::{NodeId, VecMap};
 

@@ -24,7 +24,7 @@ use super::position::Tag;
 use super::queues::Queues;
 use super::rules::Mutation;
 use super::{HistoryConfig, HistoryError, Start};
-use crate::cache::operation::log::{Action, LogCommand, LogPage, LogResult};
+use crate::cache::legacy_log::{Action, LogCommand, LogPage, LogResult};
 use crate::cache::{Applied, Cache, CacheError, PartitionId};
 use crate::driver::{Driver, random_seed};
 use crate::runtime::sync::Mutex;

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cache::operation::log::{Headers, LogPage, Mark};
+use crate::cache::legacy_log::LogPage;
+use crate::cache::logs::{Headers, Mark};
 
 /// The size limit of a window, unless it has only one message.
 pub(super) const WINDOW_BYTES: usize = 1 << 20;

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-pub use crate::cache::operation::log::MergeMutation;
-use crate::cache::operation::log::MergeRules;
+pub use crate::cache::legacy_log::MergeMutation;
+use crate::cache::legacy_log::MergeRules;
 pub use crate::history::rules::Mutation;
 use crate::history::rules::Rules;
 use crate::history::{History, HistoryConfig};

@@ -1,6 +1,6 @@
 //! The calls on which message history is built.
 //!
-//! `operation::log` describes the logs that they read and change.
+//! `legacy_log` describes the logs that they read and change.
 
 use std::any::Any;
 use std::sync::{Arc, Weak};
@@ -13,10 +13,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::Cache;
 use crate::cache::driver::Answer;
-use crate::cache::node::CacheNode;
-use crate::cache::operation::log::{
-    Appended, Listing, LogCommand, LogResult, Mark, changed_logs, forked_logs, head_identity, is_forked,
+use crate::cache::legacy_log::{
+    Appended, Listing, LogCommand, LogResult, changed_logs, forked_logs, head_identity, is_forked,
 };
+use crate::cache::logs::Mark;
+use crate::cache::node::CacheNode;
 use crate::cache::operation::{Options, Outcome, ReadCommand, Reply, WriteCommand};
 use crate::cache::{CacheError, PartitionId, Version};
 
@@ -92,7 +93,7 @@ impl Cache {
     /// Returns the payloads of `log` that this node stores as an owner.
     #[cfg(feature = "testing")]
     pub(crate) fn stored_payloads(&self, log: &Bytes) -> Vec<Bytes> {
-        use crate::cache::operation::log::stored_payloads;
+        use crate::cache::legacy_log::stored_payloads;
 
         let partition = self.hosted.config.partition_of(&crate::cache::Term::Bytes(log.clone()));
         let stored =

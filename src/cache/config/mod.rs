@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use super::error::CacheError;
 use super::kind::CacheKind;
-use super::operation::log::MergeRules;
+use super::legacy_log::MergeRules;
 use super::partition::PartitionId;
 use super::pattern::{PatternError, RecordPattern};
 use super::term::{Record, Term};

@@ -1,7 +1,7 @@
 //! The epoch with which a log without a head begins.
 //!
 //! A reader of an empty log holds a mark in that epoch. The epoch is derived, not drawn at random, so the mark stays
-//! valid if its [empty head](crate::cache::operation::log::empty_heads) is evicted and written again.
+//! valid if its [empty head](crate::cache::legacy_log::empty_heads) is evicted and written again.
 //!
 //! Invariant: a log gets the same first epoch again only if it has had no other head in between. Otherwise a reader
 //! could miss that head's messages without a reset. So the epoch changes
@@ -14,7 +14,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::cache::kind::is_empty_head;
-use crate::cache::operation::log::{HEAD_TTL, log_of_head};
+use crate::cache::legacy_log::{HEAD_TTL, log_of_head};
 use crate::cache::term::Term;
 use crate::cache::version::Epoch;
 

@@ -1,7 +1,7 @@
 //! The memory of a history that is not part of its demand; see [`memory`](super::memory).
 
-use crate::cache::operation::log::empty_heads;
-use crate::cache::operation::log::eviction::Order;
+use crate::cache::legacy_log::empty_heads;
+use crate::cache::legacy_log::eviction::Order;
 use crate::cache::replica::Replica;
 
 /// The bytes that a history reports beside its demand, for one replica or for a shard.

@@ -33,8 +33,8 @@ use super::transfer_credit::TransferCredit;
 use super::uses::UseReports;
 use crate::cache::config::{PARTITION_BYTES, WriteMode};
 use crate::cache::kind::CacheKind;
-use crate::cache::operation::log::empty_heads;
-use crate::cache::operation::log::eviction::{
+use crate::cache::legacy_log::empty_heads;
+use crate::cache::legacy_log::eviction::{
     self, Census, Histogram, Level, Order, Request, Selection, WireRequest,
 };
 use crate::cache::operation::{WriteCommand, WriteOp};

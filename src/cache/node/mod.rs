@@ -70,7 +70,7 @@ use std::time::Duration;
 use super::config::{CacheConfig, ReadMode, WriteMode};
 use super::error::CacheError;
 use super::kind::CacheKind;
-use super::operation::log::eviction::{Histogram, Level};
+use super::legacy_log::eviction::{Histogram, Level};
 use super::operation::{Command, Options, ReadCommand, Reply, scope};
 use super::partition::PartitionId;
 use super::replica::{Budget, CacheEvent, Coverage, OwnerState, ReplicaEffect, ReplicaMessage, Rules};

@@ -15,13 +15,13 @@ use smallvec::{SmallVec, smallvec};
 
 use super::atomic::{CompareAndSet, Increment};
 use super::load::{Fill, LeaseAction, LeaseRequest};
-use super::log::{Action, LogCommand, Tally};
 use super::page::Page;
 use super::scope::{self, Key};
 use super::touch::Touch;
 use super::{Operation, Outcome, ReadOp, WriteOp, belongs, check_batch_len, check_capacity};
 use crate::cache::config::CacheConfig;
 use crate::cache::error::CacheError;
+use crate::cache::legacy_log::{Action, LogCommand, Tally};
 use crate::cache::partition::PartitionId;
 use crate::cache::pattern::RecordPattern;
 use crate::cache::store::{OVERHEAD, Store, Write};
@@ -92,7 +92,7 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn new(writes: SmallVec<[Write; 1]>, outcome: Option<Outcome>) -> Self {
+    pub(crate) fn new(writes: SmallVec<[Write; 1]>, outcome: Option<Outcome>) -> Self {
         let writes = if writes.is_empty() { smallvec![Write::Nothing] } else { writes };
         Self { writes, outcome, tally: Tally::default() }
     }

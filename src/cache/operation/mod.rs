@@ -22,14 +22,12 @@ use super::version::Version;
 mod atomic;
 mod command;
 mod load;
-#[cfg_attr(not(feature = "history"), allow(dead_code, reason = "the wire format has no features"))]
-pub(crate) mod log;
 mod page;
 pub(crate) mod scope;
 mod touch;
 
 pub(crate) use atomic::{CompareAndSet, Increment, check_table};
-pub(crate) use command::{Command, ReadCommand, WriteCommand};
+pub(crate) use command::{Command, Plan, ReadCommand, WriteCommand};
 pub(crate) use load::{Fill, LeaseAction, LeaseRequest, LeaseStatus, LoadEnd};
 pub(crate) use page::Page;
 pub(crate) use scope::Key;
@@ -188,7 +186,7 @@ impl WriteOp {
 }
 
 /// Splits `items` into log entries of at most [`ENTRY_BYTES`]. A larger item gets an entry of its own.
-fn split_into_entries<T: Clone>(
+pub(super) fn split_into_entries<T: Clone>(
     items: &[T],
     len: impl Fn(&T) -> usize,
     write: impl Fn(Vec<T>) -> Write,
@@ -310,7 +308,7 @@ impl Operation {
 }
 
 /// Fails with `WrongOwner` unless the data's partition is the one that the operation addresses.
-fn belongs(actual: PartitionId, addressed: PartitionId) -> Result<(), CacheError> {
+pub(super) fn belongs(actual: PartitionId, addressed: PartitionId) -> Result<(), CacheError> {
     if actual != addressed {
         return Err(CacheError::WrongOwner { partition: actual, primary: None, epoch: None });
     }
@@ -362,7 +360,7 @@ fn terms_len(row: &[Term]) -> usize {
     row.iter().map(Term::encoded_len).sum()
 }
 
-fn check_batch_len(count: usize, config: &CacheConfig) -> Result<(), CacheError> {
+pub(super) fn check_batch_len(count: usize, config: &CacheConfig) -> Result<(), CacheError> {
     let given = count as u64;
     let max = config.max_batch_records as u64;
     if given <= max {

@@ -38,7 +38,8 @@ use super::stream::Phase;
 use super::{CacheEvent, Context, Mutation, Overtaking, Replica, Role};
 use crate::cache::error::CacheError;
 use crate::cache::kind::CacheKind;
-use crate::cache::operation::{WriteOp, log};
+use crate::cache::legacy_log;
+use crate::cache::operation::WriteOp;
 use crate::cache::store::{Cursor, Entry, Loser, Purges, SnapshotHeader, Store, Write};
 use crate::cache::term::{Record, Term};
 use crate::cache::version::{Epoch, Lineage, Version};
@@ -222,7 +223,7 @@ impl Replica {
         let predates_meeting =
             merging.header.applied.as_ref().is_some_and(|end| EpochRank::of(&end.epoch) < met_at);
         if ctx.kind == CacheKind::Logs && predates_meeting && merging.common.is_none() {
-            log::demote_heads(&mut offered.entries);
+            legacy_log::demote_heads(&mut offered.entries);
         }
         let adds = !ctx.rules.breaks(Mutation::CountersStayRestarted);
         let sums = if adds { self.store.add_counters(&mut offered.entries) } else { Vec::new() };
@@ -236,7 +237,7 @@ impl Replica {
         let Ok((write, losers)) = planned else { return };
         let mut rescued = match ctx.kind {
             CacheKind::Records => Vec::new(),
-            CacheKind::Logs => log::rescue(&losers),
+            CacheKind::Logs => legacy_log::rescue(&losers),
         };
         for (sum, added) in sums {
             mark_reported(&mut leading.reported, &added);

@@ -10,7 +10,7 @@ use super::waiters::Waiter;
 use super::{CacheEvent, Context, Mutation, Replica, Role};
 use crate::cache::config::WriteMode;
 use crate::cache::error::{Applied, CacheError};
-use crate::cache::operation::log::Tally;
+use crate::cache::legacy_log::Tally;
 use crate::cache::operation::{Reply, WriteCommand};
 use crate::cache::store::{ApplyError, Step, Write};
 use crate::cache::version::Version;

@@ -29,7 +29,8 @@ use super::interval::MAX_INTERVAL;
 use super::notice::{Batch, Notice};
 use super::rules::{Mutation, Rules};
 use super::window::{Content, Window};
-use crate::cache::operation::log::{LogPage, Mark};
+use crate::cache::legacy_log::LogPage;
+use crate::cache::logs::Mark;
 
 use early::EarlyBatches;
 use schedule::Schedule;

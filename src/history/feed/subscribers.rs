@@ -8,7 +8,8 @@ use std::task::Waker;
 
 use smallvec::SmallVec;
 
-use crate::cache::operation::log::{LogPage, Mark};
+use crate::cache::legacy_log::LogPage;
+use crate::cache::logs::Mark;
 use crate::history::cursor::{Verdict, judge};
 use crate::history::window::cost;
 use crate::node::id_map::IdMap;

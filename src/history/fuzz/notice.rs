@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cache::operation::log::{Extent, Headers, LogPage, Mark, Trailer};
+use crate::cache::legacy_log::{Extent, LogPage};
+use crate::cache::logs::{Headers, Mark, Trailer};
 use crate::history::cursor::Cursor;
 use crate::history::feed::{Feed, Next};
 use crate::history::notice::Notice;

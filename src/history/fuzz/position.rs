@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
 
-use crate::cache::operation::log::{BATCH_LEN, Mark};
+use crate::cache::logs::{BATCH_LEN, Mark};
 use crate::history::shared::Shared;
 use crate::history::{History, HistoryConfig, HistoryError, HistoryEvent, Position, ResetCause, Start};
 use crate::muster::Muster;

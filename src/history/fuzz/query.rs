@@ -1,6 +1,6 @@
 //! The fuzz target for the queries with which nodes check their feeds.
 
-use crate::cache::operation::log::{changed_logs, head_identity};
+use crate::cache::legacy_log::{changed_logs, head_identity};
 use crate::cache::store::Store;
 use crate::cache::{CacheConfig, PartitionId};
 use crate::history::rounds::{Changes, Checkpoints, Comparison, Query, Served};

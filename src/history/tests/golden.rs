@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cache::operation::log::{Headers, Mark};
+use crate::cache::logs::{Headers, Mark};
 use crate::cache::{Epoch, PartitionId, Term, Version};
 use crate::history::notice::{Batch, Notice};
 use crate::history::rounds::{Changes, Query, Served, log_hash};

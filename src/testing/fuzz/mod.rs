@@ -51,7 +51,7 @@ pub use presence::presence_batch;
 pub use requests::{removal, request};
 
 #[cfg(feature = "history")]
-pub use crate::cache::operation::log::fuzz::history_record;
+pub use crate::cache::legacy_log::fuzz::history_record;
 #[cfg(feature = "centrifuge")]
 pub use crate::centrifuge::fuzz::{centrifuge_api, centrifuge_json, centrifuge_protobuf};
 #[cfg(feature = "history")]

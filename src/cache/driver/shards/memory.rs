@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use super::{Effects, HostedCache, SHARDS, ShardCell, ShardState};
 use crate::cache::config::{CacheConfig, PARTITION_BYTES};
 use crate::cache::kind::CacheKind;
+use crate::cache::legacy_log::eviction::Histogram;
 use crate::cache::node::CacheNode;
-use crate::cache::operation::log::eviction::Histogram;
 use crate::driver::Driver;
 
 /// The maximum number of passes over the shards in one call. Each pass asks a partition for at least 1/64 of its size,

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use crate::cache::operation::log::*;
+use crate::cache::legacy_log::*;
 use crate::tests::golden::{assert_covers, check, check_postcard, peer};
 
 fn mark(offset: u64) -> Mark {

@@ -1,15 +1,11 @@
-//! The commands that keep bounded, append-only logs in a cache. Message history is built on them.
+//! The commands that keep a history's logs as records of a cache, which is how release 0.2.0 stores them.
 //!
 //! # Terms
-//! * An *epoch* of a log is a unique ID for the messages that one primary appends in succession, its *segment*. It
-//!   differs from the *partition's epoch*, which is a primary's term of office.
-//! * A *mark* is the position of a message: its epoch and its offset.
+//! These add to those of [`logs`](super::logs).
+//!
 //! * The *head* is the record that lists a log's segments and retained offsets, its *extent*. The *archive* holds the
 //!   segments that do not fit in the head.
-//! * A *writer* is a node that appends. A message's *provenance* identifies its first append: the writer, the append's
-//!   number and the index in it.
-//! * A message's *bytes* are its payload and its [headers](Headers::bytes).
-//! * An *edit* removes one message or clears the log. Its *stamp* is a number that identifies it.
+//! * A message's *provenance* identifies its first append: the writer, the append's number and the index in it.
 //! * After a network split, a log can have several heads. The *winner* is the one that the log continues from, and a
 //!   *merge* appends the messages of the *losers* to it. That leaves *copies* of a message under several marks, with
 //!   one provenance.
@@ -58,14 +54,12 @@ mod extent;
 #[cfg(all(feature = "testing", feature = "history"))]
 pub(crate) mod fuzz;
 mod head;
-mod headers;
 #[cfg(feature = "history")]
 mod listing;
 mod merge;
 mod read;
 mod recovered;
 mod rules;
-mod trailer;
 
 use std::time::Duration;
 
@@ -75,11 +69,11 @@ use serde::{Deserialize, Serialize, Serializer};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::command::Plan;
-use super::{Outcome, belongs, check_batch_len, split_into_entries};
 use crate::cache::config::CacheConfig;
 use crate::cache::error::CacheError;
 use crate::cache::kind::CacheKind;
+use crate::cache::logs::{BATCH_BYTES, BATCH_LEN, Edit, HeaderTable, Headers, Mark, Trailer, WRITER_TTL};
+use crate::cache::operation::{Outcome, Plan, belongs, check_batch_len, split_into_entries};
 use crate::cache::partition::PartitionId;
 use crate::cache::store::{Store, Write};
 use crate::cache::term::{Record, ScratchBuffer, Term, TermError, write_postcard};
@@ -90,10 +84,9 @@ use crate::types::VecMap;
 
 use append::Tail;
 pub(crate) use edit::Edits;
+pub(crate) use extent::Extent;
 use extent::Segment;
-pub(crate) use extent::{Extent, Mark};
 use head::Head;
-pub(crate) use headers::{HeaderTable, Headers};
 #[cfg(feature = "history")]
 pub(crate) use listing::Listing;
 pub(crate) use merge::{demote_heads, rescue};
@@ -105,14 +98,7 @@ pub(crate) use read::LogPage;
 )]
 pub use rules::MergeMutation;
 pub(crate) use rules::MergeRules;
-pub(crate) use trailer::Trailer;
 
-/// The most messages in a page or an append.
-pub(crate) const BATCH_LEN: usize = 256;
-/// The most bytes of messages in a page or an append, unless it has only one message.
-pub(crate) const BATCH_BYTES: usize = 256 << 10;
-/// How long an append can be repeated safely.
-pub(crate) const WRITER_TTL: Duration = Duration::from_secs(600);
 /// How long a log remembers its end after its last message has expired.
 pub(crate) const HEAD_TTL: Duration = Duration::from_secs(7 * 86_400);
 /// The number of earlier epochs whose heads the first append in an epoch deletes. A takeover takes two or three.
@@ -193,15 +179,6 @@ impl Action {
             Self::Read(_) | Self::ReadAtMost { .. } | Self::Merge(_) | Self::Edit(..) => None,
         }
     }
-}
-
-/// A change to the stored messages. Repeating it has no further effect.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum Edit {
-    /// Removes the message that has or has had this mark.
-    Remove(Mark),
-    /// Starts the log again. The caller chooses this ID at random, and the head absorbs it like an epoch.
-    Clear(u64),
 }
 
 /// Appends messages, once however often it is executed. A writer has one append per log in flight.
