@@ -55,6 +55,28 @@ async fn a_waiting_write_succeeds_once_it_has_a_backup() {
     on_a.put(&0, &2).await.expect("a sole survivor acknowledges writes");
 }
 
+// `a` may have acknowledged writes alone, of which `c` keeps no record. So `c` cannot vouch for `b`.
+#[tokio::test(start_paused = true)]
+async fn of_two_nodes_with_the_cache_the_second_waits_for_the_first_and_names_it() {
+    for restarts in [true, false] {
+        let (network, [a, b, _c]) = three().await;
+        let (on_a, on_b) = (locks(&a, &config()).await, locks(&b, &config()).await);
+        on_a.put(&1, &1).await.unwrap();
+        network.crash("a");
+        sleep(Duration::from_secs(90)).await;
+        assert!(on_b.put_if_absent(&1, &2).await.unwrap_err().is_retryable());
+        assert!(b.health().majority.to_string().contains("waiting for a;"), "{}", b.health().majority);
+        let mut restarted = None;
+        if restarts {
+            locks(restarted.insert(start(&network, "a").await), &config()).await;
+        } else {
+            b.accept_loss();
+        }
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(on_b.get(&1).await, Ok(Some(1)));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_cache_that_was_opened_on_a_lone_node_keeps_accepting_writes() {
     let network = Network::new();
