@@ -1,16 +1,12 @@
 //! One reader's place in a group, and the decision between the next message and a reset. Sans-IO.
 //!
-//! Invariant: the cursor moves only to the message that directly follows its mark, or with a reset. The
-//! exception is the start of `Start::Last`, which skips the messages that were already gone.
-
-use bytes::Bytes;
+//! Invariant: the cursor passes no message without a reset. The exception is the start of `Start::Last`, which skips
+//! the messages that were already gone.
 
 use super::position::Tag;
 use super::rules::{Mutation, Rules};
-use super::window::Content;
 use super::{HistoryEvent, HistoryMessage, Position, Reset, ResetCause, Start};
-use crate::cache::legacy_log::{Extent, LogPage};
-use crate::cache::logs::Mark;
+use crate::cache::logs::{Content, Extent, Mark, Page};
 
 /// The number of earlier epochs that a cursor remembers.
 const TRAIL_LEN: usize = 8;
@@ -18,7 +14,8 @@ const TRAIL_LEN: usize = 8;
 /// What a page says about the successor of a mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict<'a> {
-    Message(Mark, &'a Bytes),
+    /// The next message. Without one, no message follows up to this mark, because they have been removed.
+    Next(Mark, Option<&'a Content>),
     /// The mark is the end of the log.
     End,
     /// The messages up to this mark are gone.
@@ -30,23 +27,25 @@ pub(super) enum Verdict<'a> {
 }
 
 /// Returns what `page` says about the message after `mark`.
-pub(super) fn judge(page: &LogPage, mark: Mark) -> Verdict<'_> {
+pub(super) fn judge(page: &Page, mark: Mark) -> Verdict<'_> {
     let extent = &page.extent;
-    let next = mark.next();
     if !extent.may_contain(mark) {
         return Verdict::Lost;
     }
     if mark == extent.end() {
         return Verdict::End;
     }
-    if page.from > next.max(extent.first) {
+    if page.after > mark.offset.max(extent.floor) {
         return Verdict::Elsewhere;
     }
-    let Some(index) = next.checked_sub(page.start) else {
-        return Verdict::Trimmed(extent.mark_near(page.start - 1));
-    };
-    let payload = usize::try_from(index).ok().and_then(|index| page.payloads.get(index));
-    payload.map_or(Verdict::Elsewhere, |payload| Verdict::Message(extent.mark_near(next), payload))
+    if mark.offset < extent.floor {
+        return Verdict::Trimmed(extent.mark_at(extent.floor));
+    }
+    match page.split_after(mark.offset) {
+        (_, [(offset, content), ..]) => Verdict::Next(extent.mark_at(*offset), Some(content)),
+        _ if mark.offset < page.through => Verdict::Next(extent.mark_at(page.through), None),
+        _ => Verdict::Elsewhere,
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -64,25 +63,18 @@ impl Cursor {
         Self { position, trail: Vec::new(), optional_through: 0, rules }
     }
 
-    /// Creates the cursor for `start`. `page` supplies the end of the log, from which `Now` and `Last` count.
-    pub(super) fn new(start: Start, tag: Tag, page: &LogPage, rules: Rules) -> Self {
-        let count = match start {
-            Start::After(position) => return Self::after(position, rules),
-            Start::Now => 0,
-            Start::Last(count) => count as u64,
-        };
+    /// Creates the cursor for `start`, from a page whose query had its [count](Start::count).
+    pub(super) fn new(start: Start, tag: Tag, page: &Page, rules: Rules) -> Self {
         let extent = &page.extent;
-        let mut offset = extent.last.saturating_sub(count);
-        if let Some(edits) = page.edits() {
-            // Each removed message after the start moves it back by one.
-            for removed in edits.removed.iter().rev() {
-                if *removed > offset {
-                    offset = offset.saturating_sub(1);
-                }
+        match start {
+            Start::After(position) => Self::after(position, rules),
+            Start::Beginning => Self::after(Position { tag, mark: extent.mark_at(0) }, rules),
+            Start::Now | Start::Last(_) => {
+                let mark =
+                    extent.mark_near(start.count().map_or(extent.last, |count| page.before_last(count)));
+                Self { optional_through: extent.last, ..Self::after(Position { tag, mark }, rules) }
             }
         }
-        let mark = extent.mark_near(offset);
-        Self { optional_through: extent.last, ..Self::after(Position { tag, mark }, rules) }
     }
 
     /// Returns a new cursor in the same group.
@@ -99,29 +91,21 @@ impl Cursor {
         self.position.mark
     }
 
-    /// Moves to the message that follows the cursor, and returns it unless it has been removed.
-    pub(super) fn advance(&mut self, mark: Mark, content: Content) -> Option<HistoryEvent> {
+    /// Moves to the next mark, and returns its message if it has one.
+    pub(super) fn advance(&mut self, mark: Mark, content: Option<Content>) -> Option<HistoryEvent> {
         self.move_to(mark);
-        let Content { payload, headers, former, is_removed: false } = content else { return None };
+        let content = content?;
         self.optional_through = 0;
-        let former = former.map(|mark| Position { mark, ..self.position });
-        Some(HistoryEvent::Message(HistoryMessage { position: self.position, former, payload, headers }))
+        Some(HistoryEvent::Message(HistoryMessage::new(self.position, content)))
     }
 
     /// Returns the next item, or `None` if `page` has no more for this cursor.
-    pub(super) fn next_in(&mut self, page: &LogPage) -> Option<HistoryEvent> {
-        let mut verdict = judge(page, self.mark());
-        while let Verdict::Message(mark, payload) = verdict
-            && mark != self.mark()
-        {
-            if let Some(event) = self.advance(mark, Content::in_page(page, mark, payload)) {
-                return Some(event);
+    pub(super) fn next_in(&mut self, page: &Page) -> Option<HistoryEvent> {
+        let (cause, mutation) = match judge(page, self.mark()) {
+            Verdict::Next(mark, content) => {
+                return self.advance(mark, content.cloned()).or_else(|| self.next_in(page));
             }
-            verdict = judge(page, mark);
-        }
-        let (cause, mutation) = match verdict {
-            Verdict::Message(..) | Verdict::End | Verdict::Elsewhere => return None,
-            Verdict::Trimmed(mark) if mark == self.mark() => return None,
+            Verdict::End | Verdict::Elsewhere => return None,
             Verdict::Trimmed(mark) => {
                 self.move_to(mark);
                 if mark.offset <= self.optional_through {

@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::Position;
-use crate::cache::logs::Headers;
+use crate::cache::logs::{Content, Headers};
 
 /// The beginning of a subscription or a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -18,6 +18,25 @@ pub enum Start {
     Last(usize),
     /// After the message at this position.
     After(Position),
+    /// At the group's first message. If that is no longer retained, a [`Trimmed`](ResetCause::Trimmed) reset comes
+    /// first. Use it where the messages make sense only as a whole, such as the tokens of one answer.
+    Beginning,
+}
+
+impl Start {
+    /// Returns the offset of the first message to read, unless that depends on the end of the log.
+    pub(super) fn first_offset(self) -> Option<u64> {
+        match self {
+            Self::After(position) => Some(position.mark.next()),
+            Self::Beginning => Some(1),
+            Self::Now | Self::Last(_) => None,
+        }
+    }
+
+    /// Returns the number of messages by which the start precedes the end of the log, if it counts any.
+    pub(super) fn count(self) -> Option<u64> {
+        if let Self::Last(count) = self { Some(count as u64) } else { None }
+    }
 }
 
 /// An item of a [`HistorySubscription`](super::HistorySubscription).
@@ -49,6 +68,11 @@ pub struct HistoryMessage {
 }
 
 impl HistoryMessage {
+    pub(super) fn new(position: Position, content: Content) -> Self {
+        let Content { payload, headers, former } = content;
+        Self { position, former: former.map(|mark| Position { mark, ..position }), payload, headers }
+    }
+
     /// Returns the message's place in its group. The publisher was given this position, unless a network split
     /// has moved the message.
     pub fn position(&self) -> Position {

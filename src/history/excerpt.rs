@@ -5,8 +5,7 @@ use super::position::Tag;
 use super::shared::Shared;
 use super::{HistoryError, HistoryMessage, Mark, Start};
 use crate::cache::CacheError;
-use crate::cache::legacy_log::{Action, Extent, LogPage};
-use crate::cache::logs::BATCH_LEN;
+use crate::cache::logs::{BATCH_LEN, Extent, Page, Query};
 use crate::types::Group;
 
 /// The messages after an offset, oldest first, or those before it, newest first.
@@ -70,8 +69,8 @@ pub(super) async fn read(
     limit: PageLimit,
 ) -> Result<Option<Excerpt>, HistoryError> {
     let tag = shared.check(group, Start::Now)?;
-    let from = if range.is_reverse { u64::MAX } else { range.offset.saturating_add(1) };
-    let page = shared.fetch(group, Action::ReadAtMost { from, limit: limit.messages as u64 }).await?;
+    let from = if range.is_reverse { Query::END } else { range.offset.saturating_add(1) };
+    let page = shared.fetch(group, &Query::new(from, limit.messages as u64)).await?;
     if !range.is_in(&page.extent) {
         return Ok(None);
     }
@@ -85,10 +84,10 @@ pub(super) async fn read(
 }
 
 impl Reader<'_> {
-    async fn read_forwards(&mut self, mut page: LogPage) -> Result<(), CacheError> {
+    async fn read_forwards(&mut self, mut page: Page) -> Result<(), CacheError> {
         loop {
-            let next = page.start.saturating_add(page.payloads.len() as u64);
-            let has_more = !page.payloads.is_empty() && next <= self.end.offset;
+            let next = page.through.saturating_add(1);
+            let has_more = page.through > page.after && next <= self.end.offset;
             if !self.add(messages_of(&page, self.tag, next)) || !has_more {
                 return Ok(());
             }
@@ -103,13 +102,11 @@ impl Reader<'_> {
         while span > 0 && before > 1 {
             let from = before.saturating_sub(span).max(1);
             let Some(page) = self.fetch(from, before - from).await? else { return Ok(()) };
-            let len = page.payloads.len() as u64;
-            if page.start.saturating_add(len) < before {
-                span = len.min(span - 1);
+            if page.through < before - 1 {
+                span = (page.through - page.after).min(span - 1);
                 continue;
             }
-            let oldest_first = Vec::from_iter(messages_of(&page, self.tag, before));
-            if !self.add(oldest_first.into_iter().rev()) || page.start > from {
+            if !self.add(messages_of(&page, self.tag, before).rev()) || page.extent.floor >= from {
                 return Ok(());
             }
             before = from;
@@ -120,8 +117,8 @@ impl Reader<'_> {
     }
 
     /// Returns `None` if the log no longer continues the earlier pages.
-    async fn fetch(&mut self, from: u64, limit: u64) -> Result<Option<LogPage>, CacheError> {
-        let page = self.shared.fetch(self.group, Action::ReadAtMost { from, limit }).await?;
+    async fn fetch(&mut self, from: u64, limit: u64) -> Result<Option<Page>, CacheError> {
+        let page = self.shared.fetch(self.group, &Query::new(from, limit)).await?;
         if !page.extent.may_contain(self.end) {
             return Ok(None);
         }

@@ -21,8 +21,7 @@ use super::feed::{Feed, NEVER, Next};
 use super::notice::Notice;
 use super::shared::Shared;
 use super::{HistoryError, Start};
-use crate::cache::legacy_log::{Action, LogPage};
-use crate::cache::logs::Mark;
+use crate::cache::logs::{Mark, Page, Query};
 use crate::cache::{CacheError, PartitionId};
 use crate::delivery::{Gap, Message};
 use crate::driver::member::Target;
@@ -34,8 +33,14 @@ use crate::types::Group;
 /// The most subscribers that the delivery of a notice wakes itself. The task wakes a larger number.
 const MAX_WOKEN_INLINE: usize = 16;
 
-type ExtentSender = oneshot::Sender<Result<Arc<LogPage>, HistoryError>>;
-type Read = Pin<Box<dyn Future<Output = Result<LogPage, CacheError>> + Send>>;
+type Read = Pin<Box<dyn Future<Output = Result<Page, CacheError>> + Send>>;
+
+/// A new subscriber that waits for a page.
+struct Joining {
+    /// See [`Start::count`].
+    count: Option<u64>,
+    sender: oneshot::Sender<Result<Arc<Page>, HistoryError>>,
+}
 
 /// The subscribers' handle to the feed, which closes when the last one is dropped.
 pub(super) struct Follower(Arc<Followed>, #[allow(dead_code, reason = "the last one ends it")] Arc<Checker>);
@@ -55,7 +60,7 @@ pub(super) struct Followed {
 struct State {
     feed: Feed,
     /// New subscribers, which wait for the result of the next read.
-    joining: Vec<ExtentSender>,
+    joining: Vec<Joining>,
     /// The membership of a parked task.
     parked: Option<Membership>,
     /// The reason why the feed has closed, unless the scope has stopped.
@@ -81,8 +86,8 @@ pub(super) fn attach(shared: &Arc<Shared>, group: &Group, start: Start) -> Arc<F
         return follower.clone();
     }
     let mut feed = Feed::new(shared.config.max_age, shared.config.rules);
-    if let Start::After(position) = start {
-        feed.expect_subscriber(position.mark);
+    if let Some(from) = start.first_offset() {
+        feed.expect_subscriber(from);
     }
     let inner = Arc::new(Followed {
         shared: shared.clone(),
@@ -139,14 +144,13 @@ impl Follower {
         self.0.state.lock().feed.is_up_to_date(mark)
     }
 
-    /// Returns a page from a read that begins after this call. A new subscriber computes its start from the page's
-    /// range of offsets and its removed messages.
-    pub(super) async fn extent(&self) -> Result<Arc<LogPage>, HistoryError> {
+    /// Returns a page from a read that begins after this call, from which a new subscriber computes `start`.
+    pub(super) async fn page_for(&self, start: Start) -> Result<Arc<Page>, HistoryError> {
         let (sender, receiver) = oneshot::channel();
         self.0.update(|state| {
             // If the feed is closed, the sender is dropped, and the caller gets the error that has closed it.
             if !state.feed.is_closed() {
-                state.joining.push(sender);
+                state.joining.push(Joining { count: start.count(), sender });
             }
         });
         self.0.wake();
@@ -308,7 +312,7 @@ struct Task {
     is_parked: bool,
     read: Option<Read>,
     /// The new subscribers that `read` answers.
-    joining: Vec<ExtentSender>,
+    joining: Vec<Joining>,
 }
 
 impl Task {
@@ -372,12 +376,14 @@ impl Task {
         let needs_extent = !state.joining.is_empty();
         let Some(from) = state.feed.begin_read(needs_extent, self.inner.shared.driver.now()) else { return };
         self.joining = std::mem::take(&mut state.joining);
+        let counts = self.joining.iter().filter_map(|joining| joining.count).collect();
+        let query = Query { from, limit: u64::MAX, counts };
         let inner = self.inner.clone();
-        self.read = Some(Box::pin(async move { inner.shared.fetch(&inner.group, Action::Read(from)).await }));
+        self.read = Some(Box::pin(async move { inner.shared.fetch(&inner.group, &query).await }));
     }
 
     /// Passes the result of a read to the feed and to the new subscribers. Fails only if the cache has stopped.
-    fn end_read(&mut self, result: Result<LogPage, CacheError>) -> Result<(), HistoryError> {
+    fn end_read(&mut self, result: Result<Page, CacheError>) -> Result<(), HistoryError> {
         self.read = None;
         let now = self.inner.shared.driver.now();
         let extent = match result {
@@ -399,7 +405,7 @@ impl Task {
                 Err(error.into())
             }
         };
-        for sender in self.joining.drain(..) {
+        for Joining { sender, .. } in self.joining.drain(..) {
             // An error means that the caller has been cancelled.
             drop(sender.send(extent.clone()));
         }

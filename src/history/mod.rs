@@ -212,7 +212,7 @@
 //   of one read.
 // * A *notice* is the broadcast that follows a change of a log. That of an append carries the batch. A *hole* is a
 //   range of messages whose notice has not arrived.
-// * A *feed* is the state that a group's subscribers on one node share. Its *window* buffers the newest consecutive
+// * A *feed* is the state that a group's subscribers on one node share. Its *window* buffers the newest
 //   messages, and its *follower*, or driver, runs its reads and timers. Its *identity* is the mark and
 //   the last edit that it has reached.
 // * A *round* compares a node's feeds with their logs. A *checkpoint* is a partition's version at its last comparison.
@@ -473,7 +473,7 @@ impl History {
         let follower = follower::attach(&self.0, &group, start);
         let cursor = match start {
             Start::After(position) if follower.is_following() => Cursor::after(position, self.0.config.rules),
-            _ => Cursor::new(start, tag, &*follower.extent().await?, self.0.config.rules),
+            _ => Cursor::new(start, tag, &*follower.page_for(start).await?, self.0.config.rules),
         };
         coop::spend().await;
         Ok(HistorySubscription::new(follower, cursor))

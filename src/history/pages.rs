@@ -8,8 +8,7 @@ use super::rules::Mutation;
 use super::shared::Shared;
 use super::{HistoryError, HistoryEvent, HistoryMessage, HistoryPage, Position, Reset, ResetCause, Start};
 use crate::cache::CacheError;
-use crate::cache::legacy_log::{Action, Extent, LogPage};
-use crate::cache::logs::BATCH_LEN;
+use crate::cache::logs::{BATCH_LEN, Extent, Page, Query};
 use crate::runtime::coop;
 use crate::types::Group;
 
@@ -29,11 +28,9 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Reads one page with up to `limit` messages, from the offset `from`.
-    async fn fetch(&mut self, from: u64, limit: u64) -> Result<LogPage, CacheError> {
-        let read = Action::ReadAtMost { from, limit };
-        let Some(max_bytes) = self.max_bytes else { return self.shared.call(self.group, read).await };
-        let page = self.shared.fetch(self.group, read).await?;
+    async fn fetch(&mut self, query: Query) -> Result<Page, CacheError> {
+        let Some(max_bytes) = self.max_bytes else { return self.shared.read(self.group, &query).await };
+        let page = self.shared.fetch(self.group, &query).await?;
         self.fetched_bytes += page.bytes();
         if self.fetched_bytes > max_bytes {
             return Err(CacheError::TooLarge {
@@ -76,8 +73,9 @@ async fn read_from(
     tag: Tag,
     limit: usize,
 ) -> Result<HistoryPage, CacheError> {
-    let from = if let Start::After(position) = start { position.mark.next() } else { u64::MAX };
-    let mut page = reader.fetch(from, limit as u64).await?;
+    let from = start.first_offset().unwrap_or(Query::END);
+    let counts = start.count().into_iter().collect();
+    let mut page = reader.fetch(Query { from, limit: limit as u64, counts }).await?;
     let mut cursor = Cursor::new(start, tag, &page, reader.shared.config.rules);
     let mut reset = None;
     let mut messages = Vec::new();
@@ -95,7 +93,7 @@ async fn read_from(
             }
             None => {
                 let wanted = (limit - messages.len()) as u64;
-                page = reader.fetch(cursor.mark().next(), wanted).await?;
+                page = reader.fetch(Query::new(cursor.mark().next(), wanted)).await?;
             }
         }
         next = cursor.position();
@@ -129,7 +127,7 @@ async fn read_before(
             });
         }
         newest_first.extend(messages.into_iter().rev());
-        let has_more = newest_first.len() > limit || (first == from && from > extent.first);
+        let has_more = newest_first.len() > limit || (first == from && from - 1 > extent.floor);
         if newest_first.len() >= limit || !has_more {
             newest_first.truncate(limit);
             let next = newest_first.last().map_or(before, HistoryMessage::position);
@@ -167,31 +165,27 @@ async fn read_range(
     let mut next = offsets.start;
     let mut messages = Vec::new();
     loop {
-        let page = reader.fetch(next, offsets.end.saturating_sub(next)).await?;
-        if page.start > next && !offsets.is_empty() {
-            first = page.start;
+        let page = reader.fetch(Query::new(next, offsets.end.saturating_sub(next))).await?;
+        if page.extent.floor >= next && !offsets.is_empty() {
+            first = page.extent.floor.saturating_add(1);
             messages = Vec::new();
         }
         messages.extend(messages_of(&page, before.tag, offsets.end));
-        next = page.start.saturating_add(page.payloads.len() as u64);
-        if next >= offsets.end || page.payloads.is_empty() || !page.extent.may_contain(before.mark) {
+        next = page.through.saturating_add(1);
+        if next >= offsets.end || page.through == page.after || !page.extent.may_contain(before.mark) {
             return Ok(RangeRead { extent: page.extent, first, messages });
         }
     }
 }
 
-/// Returns the messages of `page` before the offset `end`, without the removed ones.
-pub(super) fn messages_of(page: &LogPage, tag: Tag, end: u64) -> impl Iterator<Item = HistoryMessage> {
-    (page.start..end).zip(&page.payloads).filter_map(move |(offset, payload)| {
-        let mark = page.extent.mark_near(offset);
-        if page.is_removed(mark) {
-            return None;
-        }
-        Some(HistoryMessage {
-            position: Position { tag, mark },
-            former: page.former(mark).map(|mark| Position { tag, mark }),
-            payload: payload.clone(),
-            headers: page.headers(mark),
-        })
+/// Returns the messages of `page` before the offset `end`.
+pub(super) fn messages_of(
+    page: &Page,
+    tag: Tag,
+    end: u64,
+) -> impl DoubleEndedIterator<Item = HistoryMessage> {
+    let (messages, _) = page.split_after(end.saturating_sub(1));
+    messages.iter().map(move |(offset, content)| {
+        HistoryMessage::new(Position { tag, mark: page.extent.mark_at(*offset) }, content.clone())
     })
 }

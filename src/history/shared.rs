@@ -25,6 +25,7 @@ use super::queues::Queues;
 use super::rules::Mutation;
 use super::{HistoryConfig, HistoryError, Start};
 use crate::cache::legacy_log::{Action, LogCommand, LogPage, LogResult};
+use crate::cache::logs::{Page, Query};
 use crate::cache::{Applied, Cache, CacheError, PartitionId};
 use crate::driver::{Driver, random_seed};
 use crate::runtime::sync::Mutex;
@@ -110,7 +111,7 @@ impl Shared {
             Start::After(position) if position.tag != tag => {
                 Err(HistoryError::ForeignPosition { position, group: group.clone() })
             }
-            Start::After(_) | Start::Now | Start::Last(_) => Ok(tag),
+            Start::After(_) | Start::Now | Start::Last(_) | Start::Beginning => Ok(tag),
         }
     }
 
@@ -123,21 +124,24 @@ impl Shared {
         name.as_slice().into()
     }
 
-    /// Runs a read like [`Shared::call`], but first waits until its partition has space for another page in flight.
-    pub(super) async fn fetch(&self, group: &Group, read: Action) -> Result<LogPage, CacheError> {
+    /// Reads a page, and repeats that like [`Shared::call`].
+    pub(super) async fn read(&self, group: &Group, query: &Query) -> Result<Page, CacheError> {
+        Ok(self.call::<LogPage>(group, Action::read(query)).await?.into_page(query))
+    }
+
+    /// Like [`Shared::read`], but first waits until the partition has space for another page in flight.
+    pub(super) async fn fetch(&self, group: &Group, query: &Query) -> Result<Page, CacheError> {
         let deadline = self.driver.now() + self.config.timeout;
-        let has_payloads =
-            !matches!(read, Action::Read(u64::MAX) | Action::ReadAtMost { from: u64::MAX, .. });
-        let command = self.command(group, read);
+        let command = self.command(group, Action::read(query));
         let partition = command.partition(self.cache.config());
         let _permit = match self.fetches.get(partition.get() as usize) {
-            Some(fetches) if has_payloads => {
+            Some(fetches) if query.from != Query::END => {
                 let permit = Box::pin(tokio::time::timeout(self.config.timeout, fetches.acquire())).await;
                 Some(permit.map_err(|_| CacheError::Timeout { applied: Applied::No })?)
             }
             Some(_) | None => None,
         };
-        self.complete(group, command, deadline, None).await
+        Ok(self.complete::<LogPage>(group, command, deadline, None).await?.into_page(query))
     }
 
     pub(super) fn command(&self, group: &Group, action: Action) -> LogCommand {

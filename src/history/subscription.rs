@@ -173,7 +173,7 @@ impl HistorySubscription {
         if self.continues().await? {
             return Ok(true);
         }
-        let extent = &self.follower.extent().await?.extent;
+        let extent = &self.follower.page_for(super::Start::Now).await?.extent;
         if let Some(mark) = extent.locate(self.cursor.mark()).filter(|mark| *mark != self.cursor.mark()) {
             self.move_to(mark);
             if self.continues().await? {

@@ -1,14 +1,11 @@
 //! The newest messages of a group on one node, which its subscribers read without a call to the cache. Sans-IO.
 //!
-//! Invariant: the messages are consecutive in one log, and directly follow `start`.
+//! Invariant: the window has every message of one log from `start` to its end.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bytes::Bytes;
-
-use crate::cache::legacy_log::LogPage;
-use crate::cache::logs::{Headers, Mark};
+use crate::cache::logs::{Content, Mark, Page};
 
 /// The size limit of a window, unless it has only one message.
 pub(super) const WINDOW_BYTES: usize = 1 << 20;
@@ -18,41 +15,18 @@ pub(super) fn cost(count: usize, bytes: usize) -> usize {
     count * 128 + bytes
 }
 
-/// A message without its mark.
-#[derive(Clone, Debug)]
-pub(super) struct Content {
-    pub(super) payload: Bytes,
-    pub(super) headers: Headers,
-    /// The first mark of a message that the merge after a network split has appended again.
-    pub(super) former: Option<Mark>,
-    pub(super) is_removed: bool,
-}
-
-impl Content {
-    /// Creates the content of a message from its publisher's broadcast.
-    pub(super) fn published(payload: Bytes, headers: Headers) -> Self {
-        Self { payload, headers, former: None, is_removed: false }
-    }
-
-    pub(super) fn in_page(page: &LogPage, mark: Mark, payload: &Bytes) -> Self {
-        Self {
-            payload: payload.clone(),
-            headers: page.headers(mark),
-            former: page.former(mark),
-            is_removed: page.is_removed(mark),
-        }
-    }
-
-    fn cost(&self) -> usize {
-        cost(1, self.payload.len() + self.headers.bytes())
-    }
-}
-
 #[derive(Debug)]
 struct Buffered {
     mark: Mark,
-    content: Content,
+    /// `None` if the messages up to the mark have been removed.
+    content: Option<Content>,
     arrived_at: Duration,
+}
+
+impl Buffered {
+    fn cost(&self) -> usize {
+        cost(1, self.content.as_ref().map_or(0, Content::bytes))
+    }
 }
 
 #[derive(Debug)]
@@ -77,7 +51,14 @@ impl Window {
 
     /// Returns the number of messages up to and including `mark`, if that is the window's start or one of its messages.
     fn count_through(&self, mark: Mark) -> Option<usize> {
-        let count = usize::try_from(mark.offset.checked_sub(self.start.offset)?).ok()?;
+        let distance = usize::try_from(mark.offset.checked_sub(self.start.offset)?).ok()?;
+        // Most windows have a message at every offset.
+        let is_dense = self.end().offset.wrapping_sub(self.start.offset) == self.messages.len() as u64;
+        let count = if is_dense {
+            distance
+        } else {
+            self.messages.partition_point(|message| message.mark.offset <= mark.offset)
+        };
         let found = if count == 0 { self.start } else { self.messages.get(count - 1)?.mark };
         if found == mark { Some(count) } else { None }
     }
@@ -86,38 +67,40 @@ impl Window {
         self.count_through(mark).is_some()
     }
 
-    /// Returns the message that follows `mark`.
-    pub(super) fn after(&self, mark: Mark) -> Option<(Mark, Content)> {
+    /// Returns the mark that follows `mark`, and its message.
+    pub(super) fn after(&self, mark: Mark) -> Option<(Mark, Option<Content>)> {
         let next = self.messages.get(self.count_through(mark)?)?;
         Some((next.mark, next.content.clone()))
     }
 
-    /// Adds the message that follows the end.
-    pub(super) fn push(&mut self, mark: Mark, content: Content, now: Duration) {
-        self.bytes += content.cost();
-        self.messages.push_back(Buffered { mark, content, arrived_at: now });
+    /// Moves the end to `mark`. No message may lie between the two.
+    pub(super) fn push(&mut self, mark: Mark, content: Option<Content>, now: Duration) {
+        let message = Buffered { mark, content, arrived_at: now };
+        self.bytes += message.cost();
+        self.messages.push_back(message);
         while self.bytes > WINDOW_BYTES && self.messages.len() > 1 {
             self.pop();
         }
     }
 
     /// Adds the messages of `page` that directly precede the window, as far as it has space.
-    pub(super) fn fill_from(&mut self, page: &LogPage, now: Duration) {
-        if !page.extent.may_contain(self.start) {
+    pub(super) fn fill_from(&mut self, page: &Page, now: Duration) {
+        if !page.extent.may_contain(self.start) || self.start.offset > page.through {
             return;
         }
         // The window expires from its front.
         let arrived_at = self.messages.front().map_or(now, |oldest| oldest.arrived_at);
-        while let Some(payload) = page.payload_at(self.start.offset) {
-            let Some(offset) = self.start.offset.checked_sub(1) else { return };
-            let before = page.extent.mark_near(offset);
-            let content = Content::in_page(page, self.start, payload);
-            if before.offset != offset || self.bytes + content.cost() > WINDOW_BYTES {
+        let mut earlier = page.split_after(self.start.offset).0.iter().rev().peekable();
+        while self.start.offset > page.after {
+            let at_start = earlier.next_if(|(offset, _)| *offset == self.start.offset);
+            let content = at_start.map(|(_, content)| content.clone());
+            let message = Buffered { mark: self.start, content, arrived_at };
+            if self.bytes + message.cost() > WINDOW_BYTES {
                 return;
             }
-            self.bytes += content.cost();
-            self.messages.push_front(Buffered { mark: self.start, content, arrived_at });
-            self.start = before;
+            self.bytes += message.cost();
+            self.messages.push_front(message);
+            self.start = page.extent.mark_at(earlier.peek().map_or(page.after, |(offset, _)| *offset));
         }
     }
 
@@ -142,7 +125,7 @@ impl Window {
     fn pop(&mut self) {
         if let Some(oldest) = self.messages.pop_front() {
             self.start = oldest.mark;
-            self.bytes -= oldest.content.cost();
+            self.bytes -= oldest.cost();
         }
     }
 }

@@ -81,21 +81,6 @@ impl Extent {
             && self.segment_at(mark.offset).is_some_and(|segment| segment.epoch == mark.epoch)
     }
 
-    /// Returns `true` if the log [contains](Self::contains) `mark`, or `mark` is so old that its epoch cannot be
-    /// checked.
-    pub(crate) fn may_contain(&self, mark: Mark) -> bool {
-        self.contains(mark) || self.segment_at(mark.offset).is_none()
-    }
-
-    /// Returns the mark of the offset of `claimed`, if the log has reached that by the end of the epoch of `claimed`.
-    /// An epoch identifies all earlier messages, so it need not be the offset's own.
-    #[cfg(feature = "centrifuge")]
-    pub(crate) fn locate(&self, claimed: Mark) -> Option<Mark> {
-        let end = self.ends().rev().find(|end| end.epoch == claimed.epoch)?;
-        let epoch = self.segment_at(claimed.offset).map_or(claimed.epoch, |segment| segment.epoch);
-        (claimed.offset <= end.offset).then_some(Mark { epoch, ..claimed })
-    }
-
     /// Returns the last mark of this log that is in the epoch of `mark` and not after it.
     pub(crate) fn last_shared(&self, mark: Mark) -> Option<Mark> {
         let index = self

@@ -3,8 +3,7 @@
 //! # Terms
 //! These add to those of [`logs`](super::logs).
 //!
-//! * The *head* is the record that lists a log's segments and retained offsets, its *extent*. The *archive* holds the
-//!   segments that do not fit in the head.
+//! * The *head* is the record that holds a log's extent. The *archive* holds the segments that do not fit in it.
 //! * A message's *provenance* identifies its first append: the writer, the append's number and the index in it.
 //! * After a network split, a log can have several heads. The *winner* is the one that the log continues from, and a
 //!   *merge* appends the messages of the *losers* to it. That leaves *copies* of a message under several marks, with

@@ -5,10 +5,11 @@ use serde::{Deserialize, Serialize};
 
 use super::head::Head;
 use super::{
-    BATCH_BYTES, BATCH_LEN, Borrowed, Edits, Extent, HEAD_TTL, HeaderTable, Headers, Mark, Planner, Slot,
-    Trailer,
+    Action, BATCH_BYTES, BATCH_LEN, Borrowed, Edits, Extent, HEAD_TTL, HeaderTable, Headers, Mark, Planner,
+    Slot, Trailer,
 };
 use crate::cache::error::CacheError;
+use crate::cache::logs::{self, Content, Page, Query, Segment};
 use crate::types::VecMap;
 
 /// The result of a read.
@@ -59,18 +60,52 @@ impl LogPage {
         self.header_table().and_then(find).unwrap_or_default()
     }
 
-    pub(crate) fn payload_at(&self, offset: u64) -> Option<&Bytes> {
-        self.payloads.get(usize::try_from(offset.checked_sub(self.start)?).ok()?)
-    }
-
-    /// Returns the bytes of all messages.
-    pub(crate) fn bytes(&self) -> usize {
-        self.payloads.iter().map(Bytes::len).sum::<usize>()
-            + self.header_table().map_or(0, HeaderTable::bytes)
-    }
-
     pub(crate) fn is_removed(&self, mark: Mark) -> bool {
         self.edits().is_some_and(|edits| edits.removed.contains(&mark.offset))
+    }
+
+    /// Converts the result of [`Action::read`] for `query`.
+    pub(crate) fn into_page(mut self, query: &Query) -> Page {
+        let after = self.start.saturating_sub(1);
+        // The head does not know which messages have expired or been evicted. A read that begins among them does.
+        let floor = if self.start > self.from { after } else { self.extent.first.saturating_sub(1) };
+        let segments = self.extent.segments.iter().map(|it| Segment { epoch: it.epoch, first: it.first });
+        let extent = logs::Extent { segments: segments.collect(), floor, last: self.extent.last };
+        let through = after.saturating_add(self.payloads.len() as u64);
+        let mut messages = Vec::with_capacity(self.payloads.len());
+        for (offset, payload) in (self.start..=through).zip(std::mem::take(&mut self.payloads)) {
+            let mark = extent.mark_at(offset);
+            if !self.is_removed(mark) {
+                messages.push((
+                    offset,
+                    Content { payload, headers: self.headers(mark), former: self.former(mark) },
+                ));
+            }
+        }
+        let starts = query.counts.iter().map(|count| (*count, self.before_last(*count))).collect();
+        Page { extent, stamp: self.edits().map_or(0, |edits| edits.stamp), after, through, messages, starts }
+    }
+
+    /// Returns the offset before the last `count` messages, as far as the head lists the removed ones.
+    fn before_last(&self, count: u64) -> u64 {
+        let mut offset = self.extent.last.saturating_sub(count);
+        for removed in self.edits().into_iter().flat_map(|edits| edits.removed.iter().rev()) {
+            // Each removed message after the start moves it back by one.
+            if *removed > offset {
+                offset = offset.saturating_sub(1);
+            }
+        }
+        offset
+    }
+}
+
+impl Action {
+    /// Returns the read that answers `query`.
+    pub(crate) fn read(query: &Query) -> Self {
+        match *query {
+            Query { from, limit: u64::MAX, .. } => Self::Read(from),
+            Query { from, limit, .. } => Self::ReadAtMost { from, limit },
+        }
     }
 }
 

@@ -28,10 +28,9 @@ use super::cursor::{Verdict, judge};
 use super::interval::MAX_INTERVAL;
 use super::notice::{Batch, Notice};
 use super::rules::{Mutation, Rules};
-use super::window::{Content, Window};
-use crate::cache::legacy_log::LogPage;
-use crate::cache::logs::Mark;
+use super::window::Window;
 
+use crate::cache::logs::{Content, Mark, Page, Query};
 use early::EarlyBatches;
 use schedule::Schedule;
 use subscribers::{Subscribers, Wakers};
@@ -44,9 +43,10 @@ pub(super) const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
 /// The next step of a subscriber.
 #[derive(Debug)]
 pub(super) enum Next {
-    Message(Mark, Content),
+    /// The next mark, and its message unless that has been removed.
+    Message(Mark, Option<Content>),
     /// The subscriber gets this page until it calls [`Feed::forget`].
-    Page(Arc<LogPage>),
+    Page(Arc<Page>),
     /// The subscriber will be woken.
     Wait,
     /// The subscriber will be woken, but the driver must first call [`Feed::begin_read`].
@@ -88,7 +88,7 @@ impl Feed {
     pub(super) fn new(max_age: Duration, rules: Rules) -> Self {
         Self {
             window: None,
-            first_read: u64::MAX,
+            first_read: Query::END,
             head: None,
             early: EarlyBatches::default(),
             subscribers: Subscribers::default(),
@@ -130,9 +130,9 @@ impl Feed {
         self.window.is_some() && !self.closed
     }
 
-    /// Makes the first read fetch the messages after `mark`, which a new subscriber is about to need.
-    pub(super) fn expect_subscriber(&mut self, mark: Mark) {
-        self.first_read = mark.next();
+    /// Makes the first read fetch the messages from this offset on, which a new subscriber is about to need.
+    pub(super) fn expect_subscriber(&mut self, from: u64) {
+        self.first_read = from;
     }
 
     /// Returns `true` if a subscriber at `mark` has had every message that the feed knows of.
@@ -344,7 +344,7 @@ impl Feed {
 
     /// Handles the result of the read in flight: updates the window, and hands the page to the subscribers that it
     /// answers.
-    pub(super) fn handle_page(&mut self, page: &Arc<LogPage>, now: Duration) {
+    pub(super) fn handle_page(&mut self, page: &Arc<Page>, now: Duration) {
         let before = self.end();
         self.is_verified = false;
         self.drop_edited(page, now);
@@ -364,11 +364,10 @@ impl Feed {
     }
 
     /// Drops the buffers if the log has been edited since they were filled.
-    fn drop_edited(&mut self, page: &LogPage, now: Duration) {
-        let stamp = page.edits().map_or(0, |edits| edits.stamp);
-        let is_new = stamp != self.stamp;
+    fn drop_edited(&mut self, page: &Page, now: Duration) {
+        let is_new = page.stamp != self.stamp;
         let was_announced = self.edited > 0;
-        self.stamp = stamp;
+        self.stamp = page.stamp;
         self.edited = self.edited_in_read;
         if !is_new && !was_announced {
             return;
@@ -386,19 +385,17 @@ impl Feed {
     }
 
     /// Adds the page's messages that adjoin the window. Restarts the window if the log no longer continues it.
-    fn extend_window(&mut self, page: &LogPage, now: Duration) {
+    fn extend_window(&mut self, page: &Page, now: Duration) {
         let unmoved = self.end() == self.end_at_read;
         let window = self.window.get_or_insert_with(|| Window::new(page.extent.end()));
         match judge(page, window.end()) {
             Verdict::Trimmed(mark) => *window = Window::new(mark),
             Verdict::Lost if unmoved => *window = Window::new(page.extent.end()),
             // A window that has moved during the read may just be newer than the page, so it is not lost.
-            Verdict::Lost | Verdict::Message(..) | Verdict::End | Verdict::Elsewhere => {}
+            Verdict::Lost | Verdict::Next(..) | Verdict::End | Verdict::Elsewhere => {}
         }
-        while let Verdict::Message(mark, payload) = judge(page, window.end())
-            && mark != window.end()
-        {
-            window.push(mark, Content::in_page(page, mark, payload), now);
+        while let Verdict::Next(mark, content) = judge(page, window.end()) {
+            window.push(mark, content.cloned(), now);
         }
         // The subscribers of a group tend to resume together, and from the same place.
         window.fill_from(page, now);
@@ -411,6 +408,6 @@ fn push_batch(window: &mut Window, batch: Batch, known: usize, now: Duration) {
     let mut mark = batch.mark_after(known);
     for (payload, headers) in batch.into_messages().skip(known) {
         mark = Mark { epoch, offset: mark.next() };
-        window.push(mark, Content::published(payload, headers), now);
+        window.push(mark, Some(Content { payload, headers, former: None }), now);
     }
 }

@@ -8,8 +8,7 @@ use std::task::Waker;
 
 use smallvec::SmallVec;
 
-use crate::cache::legacy_log::LogPage;
-use crate::cache::logs::Mark;
+use crate::cache::logs::{Mark, Page};
 use crate::history::cursor::{Verdict, judge};
 use crate::history::window::cost;
 use crate::node::id_map::IdMap;
@@ -29,7 +28,7 @@ struct Request {
 /// A page and its size. Each of its readers has one reference, so the size counts until the last has finished.
 #[derive(Debug)]
 struct Served {
-    page: Arc<LogPage>,
+    page: Arc<Page>,
     bytes: usize,
 }
 
@@ -49,7 +48,7 @@ pub(super) struct Subscribers {
 }
 
 impl Subscribers {
-    pub(super) fn page_of(&self, id: u64) -> Option<&Arc<LogPage>> {
+    pub(super) fn page_of(&self, id: u64) -> Option<&Arc<Page>> {
         self.pages.get(id).map(|served| &served.page)
     }
 
@@ -103,23 +102,23 @@ impl Subscribers {
     }
 
     /// Makes the next read serve the lowest request after the end of `page`, or the lowest of all if there is none.
-    pub(super) fn sweep_past(&mut self, page: &LogPage) {
-        self.sweep = page.start.saturating_add(page.payloads.len() as u64);
+    pub(super) fn sweep_past(&mut self, page: &Page) {
+        self.sweep = page.through.saturating_add(1);
     }
 
     /// Hands `page` to the subscribers whose request it answers.
-    pub(super) fn serve(&mut self, page: &Arc<LogPage>) {
+    pub(super) fn serve(&mut self, page: &Arc<Page>) {
         let mut served = None;
         self.requests.retain(|id, request| {
             let is_served = match judge(page, request.mark) {
-                Verdict::Message(..) => true,
+                Verdict::Next(..) => true,
                 // A read that began before the request may be older than the request's mark.
                 Verdict::End | Verdict::Trimmed(_) | Verdict::Lost => request.precedes_read,
                 Verdict::Elsewhere => false,
             };
             if is_served {
                 let served = served.get_or_insert_with(|| {
-                    let bytes = cost(page.payloads.len(), page.bytes());
+                    let bytes = cost(page.messages.len(), page.bytes());
                     self.page_bytes += bytes;
                     Arc::new(Served { page: page.clone(), bytes })
                 });

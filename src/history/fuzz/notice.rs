@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cache::legacy_log::{Extent, LogPage};
-use crate::cache::logs::{Headers, Mark, Trailer};
+use crate::cache::logs::{Content, Extent, Headers, Mark, Page};
 use crate::history::cursor::Cursor;
 use crate::history::feed::{Feed, Next};
 use crate::history::notice::Notice;
@@ -16,15 +15,20 @@ use crate::history::position::Tag;
 use crate::history::rules::Rules;
 use crate::history::{HistoryEvent, Start};
 
-const PAGE_LEN: usize = 4;
+const PAGE_LEN: u64 = 4;
 /// The payload of every message in the log.
 const STORED: Bytes = Bytes::from_static(b"stored");
+
+/// Returns `true` for the offsets at which the log has no message. Some of those runs are longer than a page.
+fn is_removed(offset: u64) -> bool {
+    matches!(offset % 16, 3 | 8..14)
+}
 
 /// Fuzzes the notice decoder and the feed behind it.
 ///
 /// The input is a list of commands with one byte as argument: receive a notice of that length; extend, trim or
 /// replace the log; advance time; end the read in flight. A notice must survive a round trip. Between resets,
-/// the subscriber must get consecutive messages that the log or a notice has at that mark. Once the notices
+/// the subscriber must get all messages in order, each as the log or a notice has it. Once the notices
 /// stop, it must reach the end of the log.
 pub fn history_notice(mut input: &[u8]) -> bool {
     let mut harness = Harness {
@@ -45,7 +49,7 @@ pub fn history_notice(mut input: &[u8]) -> bool {
                 harness.receive(body);
             }
             3 => log.last += u64::from(argument % 8),
-            4 => log.first = (log.first + u64::from(argument % 8)).min(log.last + 1),
+            4 => log.floor = (log.floor + u64::from(argument % 8)).min(log.last),
             5 => *log = Extent::empty(log.end().epoch + 1),
             6 => harness.now += Duration::from_millis(1 << (argument % 17)),
             _ => harness.end_read(*argument < 128),
@@ -70,7 +74,7 @@ struct Harness {
     feed: Feed,
     log: Extent,
     /// The result of the read in flight.
-    read: Option<LogPage>,
+    read: Option<Page>,
     /// The subscriber, which starts with the first page.
     cursor: Option<Cursor>,
     /// The messages of all notices.
@@ -119,7 +123,8 @@ impl Harness {
             if let Some(HistoryEvent::Message(message)) = event {
                 let mark = message.position.mark;
                 let contents = (message.payload, message.headers);
-                assert_eq!(mark.offset, before.offset + 1, "a hole or a duplicate without a reset");
+                assert!(mark.offset > before.offset, "a duplicate without a reset");
+                assert!((before.offset + 1..mark.offset).all(is_removed), "a hole without a reset");
                 assert!(
                     contents == (STORED, Headers::default()) || self.announced.contains(&(mark, contents)),
                     "{mark:?} is unknown"
@@ -129,10 +134,12 @@ impl Harness {
         if self.read.is_none() {
             self.read = self.feed.begin_read(self.cursor.is_none(), self.now).map(|from| {
                 let extent = self.log.clone();
-                let from = from.min(self.log.last + 1);
-                let start = from.max(extent.first);
-                let payloads = (start..=extent.last).take(PAGE_LEN).map(|_| STORED).collect();
-                LogPage { extent, from, start, payloads, extras: Trailer(None) }
+                let after = (from - 1).clamp(extent.floor, extent.last);
+                let through = extent.last.min(after + PAGE_LEN);
+                let content = Content { payload: STORED, headers: Headers::default(), former: None };
+                let offsets = (after + 1..=through).filter(|offset| !is_removed(*offset));
+                let messages = offsets.map(|offset| (offset, content.clone())).collect();
+                Page { extent, stamp: 0, after, through, messages, starts: Default::default() }
             });
         }
     }

@@ -1,5 +1,6 @@
 //! Message history through its public API. Seeded faults are in `tests/simulator/history/mod.rs`.
 
+mod beginning;
 mod edits;
 mod faults;
 mod groups;

@@ -51,7 +51,8 @@ fn hundreds_of_epochs_trim_nothing() {
     let (writes, bytes) = side.append_cost(1000);
     marks.extend(side.append_in_epochs(1, 201..=500));
     assert_eq!(side.merged(), format!("shared {}", words(2..=500)));
-    let extent = side.page(u64::MAX).extent;
+    let query = crate::cache::logs::Query::new(u64::MAX, 0);
+    let extent = side.page(query.from).into_page(&query).extent;
     for mark in marks {
         assert_eq!(extent.mark_near(mark.offset), mark);
         assert!(extent.may_contain(mark));
