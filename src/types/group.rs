@@ -40,6 +40,15 @@ enum Name {
 }
 
 impl Group {
+    /// Returns the memory of a name that is not stored inline.
+    #[cfg(all(test, feature = "cache"))]
+    pub(crate) fn heap_bytes(&self) -> usize {
+        match &self.0 {
+            Name::Inline { .. } => 0,
+            Name::Shared(name) => 2 * size_of::<usize>() + name.len(),
+        }
+    }
+
     /// Returns the name's bytes, which need not be UTF-8.
     #[inline]
     pub fn as_bytes(&self) -> &[u8] {

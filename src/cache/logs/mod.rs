@@ -14,6 +14,9 @@ mod extent;
 mod headers;
 mod mark;
 mod page;
+// No store holds it yet: the histories are still in `legacy_log`.
+#[cfg(test)]
+mod storage;
 mod trailer;
 
 use std::time::Duration;
