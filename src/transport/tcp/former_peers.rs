@@ -41,8 +41,7 @@ impl FormerPeers {
             None => Duration::ZERO,
         };
         let dial_by = now.saturating_add(options.redial_cap).saturating_add(DIAL_MARGIN);
-        let is_remote = address.is_some_and(|address| address.socket().is_some() && !address.is_loopback());
-        let are_needed = is_remote && !inbound.may_start_alone();
+        let are_needed = address.is_some_and(Address::is_remote) && !inbound.may_start_alone();
         Self { awaited_until: Some(now.saturating_add(wait)), dial_by, are_needed }
     }
 

@@ -44,6 +44,16 @@ async fn two_of_five_wait_and_say_for_which_seeds() {
     }
 }
 
+// Catches: a restarted first node that serves alone, because the application dials its IP address.
+#[tokio::test(start_paused = true)]
+async fn a_node_without_seeds_waits_for_a_peer_if_it_advertises_a_remote_address() {
+    for (address, waits) in [("192.0.2.1:7001", true), ("127.0.0.1:7001", false), ("/run/a.sock", false)] {
+        let (node, _transport) = Net::default().start(builder("a").advertise(address)).await;
+        let reasons = node.until_ready(60 * SECOND).await.err().map(|error| error.reasons);
+        assert_eq!(reasons, waits.then(|| vec![Reason::NoPeer]), "{address}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn one_peer_that_has_been_ready_is_enough() {
     let net = Net::default();

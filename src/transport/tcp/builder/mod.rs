@@ -488,7 +488,7 @@ impl TcpBuilder {
     /// | Connections | `Socket::new` takes a byte stream. `Socket::from_messages` takes a `Stream` and a `Sink` of `Bytes`; filter out pings and text messages. Over TCP, set `TCP_NODELAY` at both ends. |
     /// | Message size | At most `Socket::MAX_MESSAGE` (16 KiB), whatever the size of a frame. Set your library's limit to that, because it buffers messages from unauthenticated peers. |
     /// | Addresses | Any text of up to 270 bytes without control characters. Each node advertises one, which all others must be able to dial. Addresses are sent to peers before authentication and are logged, so keep credentials out of them. |
-    /// | Discovery | One reachable seed is enough: nodes tell each other their peers' addresses, and redial those without the seed. A node that is its own only seed restarts alone until a peer dials it, so list several, or a load balancer in front of all nodes.  |
+    /// | Discovery | One reachable seed is enough: nodes tell each other their peers' addresses, and redial those without the seed. A node that is its own only seed [may restart alone](crate::guide::operations#a-node-without-seeds), so list several, or a load balancer in front of all nodes.  |
     /// | Start | [`on_start`](Self::on_start) awaits a registration or a subscription before the first dial. |
     /// | Outages | [`TcpTransport::report_offline`] stops the node from serving while you know that the network is down. |
     /// | Security | `build_with` requires `.secret(..)` or `.insecure()`. The secret does not encrypt; for that, supply encrypted connections, such as `wss://`. |

@@ -33,6 +33,14 @@ impl Address {
         self.socket().is_some_and(|address| address.ip().to_canonical().is_loopback())
     }
 
+    /// Returns `true` for an IP address and port off loopback, also as text. Other text may be local, such as a path.
+    pub(crate) fn is_remote(&self) -> bool {
+        match self {
+            Self::Text(text) => text.parse().is_ok_and(|address: SocketAddr| Self::from(address).is_remote()),
+            Self::V4(_) | Self::V6(_) => !self.is_loopback(),
+        }
+    }
+
     pub(super) fn is_text(&self) -> bool {
         matches!(self, Self::Text(_))
     }
