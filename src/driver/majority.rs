@@ -223,6 +223,7 @@ impl Majority {
                 absent,
                 dead,
                 mandate: stable.mandate(),
+                replaced: stable.replaced_voters(),
             },
         )
     }
@@ -393,7 +394,9 @@ impl Majority {
     /// Returns the request that tells `peer` of this node's departures and ballot.
     fn ballot_request(&self, driver: &Driver, peer: &Peer) -> Bytes {
         let stable = self.stable.lock();
-        let message = (stable.departures(peer, |_| false), stable.ballot(driver.now()));
+        // A new node's caches compare them with the nodes that they have known.
+        let replaced = stable.replaced_voters();
+        let message = (stable.departures(peer, |gone| replaced.contains(gone)), stable.ballot(driver.now()));
         // Encoding these types into a vector cannot fail.
         postcard::to_allocvec(&message).unwrap_or_default().into()
     }

@@ -2,7 +2,8 @@
 //!
 //! A cache or a service that is first opened on such a side knows none of the absent nodes, so its own vote would make
 //! it the majority. The scope therefore stays provisional without a time limit, and its ballots tell new nodes so. That
-//! ends with `accept_loss`, or when the former voters would be the majority again by the other rules.
+//! ends with `accept_loss`, or when the former voters would be the majority again by the other rules. A cache that
+//! has had all the replaced voters as members has counted them itself, and ignores the mandate.
 
 use super::term::Term;
 use super::{Shortfall, Voters};
@@ -35,6 +36,11 @@ impl Mandate {
 pub(super) struct FormerVoters(pub(super) Voters);
 
 impl FormerVoters {
+    /// Returns `true` for each of them. A node that has joined later takes all given-up nodes for them.
+    pub(super) fn may_include(&self, peer: &Peer) -> bool {
+        self.0.term() == Term::ALONE || self.0.contains(peer)
+    }
+
     /// Returns `None` if `view` has a majority of them, or if all the others have restarted or ended.
     pub(super) fn shortfall(
         &self,

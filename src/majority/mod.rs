@@ -106,6 +106,8 @@ pub(crate) struct Side {
     /// The former peers that the majority takes for dead, because their addresses refuse dials.
     pub(crate) dead: Vec<Peer>,
     pub(crate) mandate: Mandate,
+    /// The voters without which the scope has continued, if its mandate is assumed.
+    pub(crate) replaced: Vec<Peer>,
 }
 
 /// The cluster as a driver sees it.
@@ -295,6 +297,12 @@ impl StableView {
         }
     }
 
+    /// Returns the former voters without which this side has continued as a replaced minority, and that may be running.
+    pub(crate) fn replaced_voters(&self) -> Vec<Peer> {
+        let Some(former) = &self.former_voters else { return Vec::new() };
+        self.with_fate(Fate::GivenUp).filter(|peer| former.may_include(peer)).cloned().collect()
+    }
+
     fn former_shortfall(&self) -> Option<Shortfall> {
         let has_ended =
             |peer: &Peer| self.absences.fate(peer) == Some(Fate::Ended) || self.has_restarted(peer);
@@ -348,15 +356,19 @@ impl StableView {
             && !self.rules.breaks(VoteMutation::StandStill)
     }
 
-    /// Returns the scope's shortfall, for a cache whose own count may overlook the other side of a split.
+    /// Returns a `shortfall` of the scope, for a cache whose own count may overlook the other side of a split.
     ///
-    /// An absent node of the scope that the cache has never had as a member may have opened the cache on the other
-    /// side. Returns `None` if the cache knows every absent node of the scope, because its own count then suffices.
+    /// An `absent` node of the scope that the cache has never had as a member may have opened the cache on the other
+    /// side. Returns `None` if the cache knows all of them, because its own count then suffices.
     #[cfg(feature = "cache")]
-    pub(crate) fn minority_of_scope(&self, scope: &Side) -> Option<Shortfall> {
+    pub(crate) fn shortfall_of_scope(
+        &self,
+        shortfall: Option<Shortfall>,
+        absent: &[Peer],
+    ) -> Option<Shortfall> {
         let is_known = |peer: &Peer| self.absences.is_absent(peer) || self.absences.fate(peer).is_some();
-        let knows_all = !scope.absent.is_empty() && scope.absent.iter().all(is_known);
-        if knows_all { None } else { scope.minority }
+        let knows_all = !absent.is_empty() && absent.iter().all(is_known);
+        if knows_all { None } else { shortfall }
     }
 
     /// Returns `true` if some node may be alive where a part of the cluster cannot reach it: a voter is not among this

@@ -382,6 +382,25 @@ async fn after_several_crashes_new_nodes_wait_for_the_operator_and_name_the_abse
     }
 }
 
+// Catches: a cache that has kept its majority, and stops when the scope continues as a replaced minority.
+#[tokio::test(start_paused = true)]
+async fn the_survivor_of_two_crashes_in_turn_keeps_serving_with_new_nodes() {
+    let mut shop = Shop::with(CacheConfig::new("shop").partitions(8), &THREE).await;
+    let held = lock_all(&shop.table("a", "locks")).await;
+    shop.crash(&["c"]);
+    // The cache drops a voter after 10 s, and the scope after 25 s.
+    sleep(16 * SECOND).await;
+    shop.crash(&["b"]);
+    sleep(5 * SECOND).await;
+    for names in [&["x", "y"][..], &["z"]] {
+        shop.join(names).await;
+        sleep(70 * SECOND).await;
+        assert_eq!(refused(&shop.table(names[0], "values")).await, 0, "on {names:?}");
+        assert!(shop.nodes.iter().all(|node| node.health().majority.ok));
+    }
+    assert_eq!(shop.table("z", "locks").count().await, Ok(held.len() as u64));
+}
+
 // Catches: a majority that waits for good, or a new node that must take over and has never seen the owners.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]

@@ -552,14 +552,14 @@ impl Membership {
     /// Returns the voters, and whether this node is among a majority of them.
     fn compute_side(&self, settings: &Settings) -> CacheSide {
         let shortfall_in_cache = self.stable.minority();
-        let mandate =
-            if settings.config.accepts_replacements() { Mandate::Voted } else { self.scope_side.mandate };
+        let scope = &self.scope_side;
+        let mandate = if settings.config.accepts_replacements() { Mandate::Voted } else { scope.mandate };
         CacheSide {
             voters: self.stable.voters().clone(),
             shortfall_in_cache,
             shortfall_in_cache_or_scope: shortfall_in_cache
-                .or_else(|| self.stable.minority_of_scope(&self.scope_side))
-                .or(mandate.shortfall()),
+                .or_else(|| self.stable.shortfall_of_scope(scope.minority, &scope.absent))
+                .or_else(|| self.stable.shortfall_of_scope(mandate.shortfall(), &scope.replaced)),
             is_provisional: self.stable.is_provisional()
                 && !settings.rules.breaks(Mutation::ReplacedOutranks),
             has_joined: self.stable.was_agreed() && mandate != Mandate::Unknown,

@@ -105,7 +105,7 @@ pub(crate) struct CacheSide {
     /// The numbers of voters present and needed, if this side lacks a majority of them. `None` in the majority.
     pub(crate) shortfall_in_cache: Option<Shortfall>,
     /// `shortfall_in_cache` if that is set. Otherwise the scope's numbers, if this side is a minority of the scope and
-    /// the other side may have opened the cache. With `require_majority(true)`, that includes a replaced minority.
+    /// the other side may have opened the cache. That includes a replaced minority, unless the cache accepts it.
     pub(crate) shortfall_in_cache_or_scope: Option<Shortfall>,
     /// True if this side was a minority, has continued as the majority under rule 6 of `crate::majority`, and must lose
     /// a merge with the former majority.
