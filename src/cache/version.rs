@@ -46,12 +46,28 @@ impl fmt::Debug for Epoch {
 /// Versions are ordered by epoch and then by sequence number. Sequence numbers continue across epochs: the
 /// first write of an epoch follows the last write that the epoch inherited. A replica therefore detects a
 /// missing write from the sequence number alone.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version {
     /// The epoch in which the write was made.
     pub epoch: Epoch,
     /// The sequence number of the write, starting at 1.
     pub seq: u64,
+}
+
+impl Clone for Version {
+    #[inline]
+    fn clone(&self) -> Self {
+        Self { epoch: self.epoch.clone(), seq: self.seq }
+    }
+
+    /// Keeps an equal epoch, and with it the reference count of its primary's name, which all threads share.
+    #[inline]
+    fn clone_from(&mut self, source: &Self) {
+        if self.epoch != source.epoch {
+            self.epoch = source.epoch.clone();
+        }
+        self.seq = source.seq;
+    }
 }
 
 impl Version {

@@ -40,12 +40,18 @@ impl Admission {
     /// True if the frames of `peer` must go through [`Admission::handle_input`].
     #[inline]
     pub(super) fn holds(&self, peer: &Peer) -> bool {
-        self.is_active.load(Ordering::Acquire) && self.gate.lock().contains(peer)
+        self.is_active() && self.gate.lock().contains(peer)
+    }
+
+    /// Returns `false` if [`Self::unanswered`] is empty. It takes no lock.
+    #[inline]
+    pub(super) fn is_active(&self) -> bool {
+        self.is_active.load(Ordering::Acquire)
     }
 
     /// Returns the nodes that are connected, but have not told their capabilities yet.
     pub(super) fn unanswered(&self) -> Vec<NodeId> {
-        if !self.is_active.load(Ordering::Acquire) {
+        if !self.is_active() {
             return Vec::new();
         }
         self.gate.lock().unanswered().map(|peer| peer.node.clone()).collect()

@@ -400,6 +400,11 @@ impl Driver {
         self.admission.unanswered()
     }
 
+    #[inline]
+    pub(crate) fn has_unanswered_nodes(&self) -> bool {
+        self.admission.is_active() && !self.admission.unanswered().is_empty()
+    }
+
     /// Returns the nodes that a drain waits for, because they would lose the majority if this node left before they
     /// have agreed on new voters.
     pub(crate) fn awaited_voters(&self) -> Vec<NodeId> {

@@ -108,7 +108,7 @@ impl Muster {
     ///   include this node**: send the message to each of them, and also deliver it to
     ///   [`Muster::local_members`].
     ///
-    /// This method takes no lock.
+    /// This method takes a lock only while a new link is being set up.
     ///
     /// # Examples
     /// ```
@@ -138,9 +138,14 @@ impl Muster {
     /// ```
     pub fn router(&self, group: impl AsRef<[u8]>) -> Route {
         let Some(driver) = self.running() else { return Route::Flood(Arc::new([])) };
-        if driver.unanswered_nodes().is_empty() {
-            return driver.node.router(group.as_ref());
+        if driver.has_unanswered_nodes() {
+            return self.flood_of_peers();
         }
+        driver.node.router(group.as_ref())
+    }
+
+    #[cold]
+    fn flood_of_peers(&self) -> Route {
         Route::Flood(self.flood_targets().iter().filter(|node| *node != self.node()).cloned().collect())
     }
 

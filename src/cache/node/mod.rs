@@ -588,11 +588,10 @@ impl CacheNode {
     /// Such a message also completes the handshake.
     #[inline(always)]
     fn accept_session(&mut self, from: &Peer, session: u32, now: Duration) -> bool {
-        let peers = self.shared.membership.peers_mut();
-        if peers.session(from) != Some(session) {
+        let Some(came_up) = self.shared.membership.peers_mut().handle_session(from, session) else {
             return false;
-        }
-        if peers.handle_session(from) {
+        };
+        if came_up {
             self.on_peer_up(from, now);
         }
         true

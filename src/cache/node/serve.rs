@@ -226,7 +226,7 @@ impl Server {
             .is_some_and(|replies| replies.executing() >= shared.settings.config.max_pending);
         // Another primary may have executed a repeat since this node answered it, which only the replica can tell.
         let is_resend = options.again && !call.is_some_and(|call| call.is_repeat);
-        let found = reply_cache.map(|replies| replies.lookup(request, is_resend, options.attempt));
+        let found = reply_cache.as_mut().map(|replies| replies.lookup(request, is_resend, options.attempt));
         match found.unwrap_or(Lookup::New) {
             Lookup::New => {}
             Lookup::InFlight => return None,
@@ -263,18 +263,24 @@ impl Server {
         // Keep the result beyond the origin's deadline, which is later than ours by the reserve for the
         // response.
         let until = deadline.saturating_add(timeout / 4).saturating_add(Duration::from_secs(1));
+        let begun = match begun {
+            Ok(begun) => begun,
+            Err(error) => return Some(Err(shared.confirm_refusal(index, error, arrived_at))),
+        };
+        let reply_cache = match reply_cache {
+            Some(reply_cache) => reply_cache,
+            None => self.reply_caches.entry(from.clone()).or_default(),
+        };
         match begun {
-            Err(error) => Some(Err(shared.confirm_refusal(index, error, arrived_at))),
-            Ok(Some(reply)) => {
+            Some(reply) => {
                 let result = Ok(reply);
                 if retains_result {
-                    self.reply_caches.entry(from.clone()).or_default().store(request, until, &result, now);
+                    reply_cache.store(request, until, &result, now);
                 }
                 Some(result)
             }
-            Ok(None) => {
-                let until = retains_result.then_some(until);
-                self.reply_caches.entry(from.clone()).or_default().begin(request, options.attempt, until);
+            None => {
+                reply_cache.begin(request, options.attempt, retains_result.then_some(until));
                 self.forwarded_writes.insert(id, ForwardedWrite { origin: from.clone(), request, partition });
                 None
             }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::briefings::Briefing;
 use super::clocks::ClockMessage;
-use super::codec::{self, CodecError, compact, tracked};
+use super::codec::{self, CodecError, compact};
 use super::commands::ForwardCommand;
 use super::effect::CacheEffect;
 use super::foundings::Founding;
@@ -117,7 +117,6 @@ impl Message {
                 let mut reader = Reader::new(bytes);
                 Ok((compact::read(&mut reader).map_err(codec::malformed)?, reader.rest()))
             }
-            Some((&tracked::TAG, rest)) => tracked::read_append(rest),
             Some((&CALL_RESULTS, rest)) => {
                 codec::read(rest).map(|(body, rest)| (Message::CallResults(body), rest))
             }

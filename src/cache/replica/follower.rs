@@ -287,8 +287,8 @@ impl Replica {
                 self.log.push(version, write, call, ctx.config.max_log_bytes);
             }
         }
-        if all_have.is_some() && all_have != following.all_have {
-            following.all_have = all_have.clone();
+        if all_have.is_some() {
+            following.all_have.clone_from(&all_have);
         }
         if own && let Some(all_have) = all_have {
             self.unconfirmed_from =

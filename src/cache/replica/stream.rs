@@ -401,9 +401,7 @@ impl Replica {
                 // Request an acknowledgement well before the window is full, or writes would stall on the
                 // delayed one.
                 let awaited = std::mem::take(&mut stream.probe) || !quiet || stream.bytes > window(ctx) / 4;
-                if stream.sent_watermark != all_have {
-                    stream.sent_watermark.clone_from(&all_have);
-                }
+                stream.sent_watermark.clone_from(&all_have);
                 let epoch = epoch.clone();
                 let all_have = all_have.clone();
                 let message = ReplicaMessage::Append { epoch, prev, entries, all_have, awaited, calls };

@@ -99,8 +99,7 @@ impl LogPosition {
     #[inline]
     pub(super) fn advance(&mut self, version: &Version) {
         match &mut self.applied {
-            // Avoids cloning the epoch for each write.
-            Some(applied) if applied.epoch == version.epoch => applied.seq = version.seq,
+            Some(applied) => applied.clone_from(version),
             applied => *applied = Some(version.clone()),
         }
     }

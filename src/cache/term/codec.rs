@@ -274,22 +274,26 @@ impl<'a> Reader<'a> {
     }
 
     fn long_varint(&mut self) -> Result<u64, TermError> {
+        /// The length of the largest number, whose last byte holds one bit.
+        const MAX_LEN: usize = 10;
         let mut value = 0u64;
-        for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
-            if shift == 63 && byte > 1 {
-                return Err(TermError::malformed("varint overflows 64 bits"));
+        for (index, &byte) in self.0.iter().take(MAX_LEN).enumerate() {
+            value |= u64::from(byte & 0x7f) << (7 * index);
+            if byte >= 0x80 {
+                continue;
             }
-            value |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                // A trailing zero byte would be a second encoding of the same number.
-                let shortest = byte != 0 || shift == 0;
-                return if shortest {
-                    Ok(value)
-                } else {
-                    Err(TermError::malformed("varint is not in its shortest form"))
-                };
+            // A trailing zero byte would be a second encoding of the same number.
+            if byte == 0 && index > 0 {
+                return Err(TermError::malformed("varint is not in its shortest form"));
             }
+            if index + 1 == MAX_LEN && byte > 1 {
+                break;
+            }
+            self.0 = self.0.get(index + 1..).unwrap_or_default();
+            return Ok(value);
+        }
+        if self.0.len() < MAX_LEN {
+            return Err(TermError::Truncated);
         }
         Err(TermError::malformed("varint overflows 64 bits"))
     }

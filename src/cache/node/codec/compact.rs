@@ -64,9 +64,9 @@ const NEW_EPOCH: u8 = 4;
 const AGAIN: u8 = 1 << 4;
 const EPOCH: u8 = 1 << 5;
 
-/// Returns `true` if `first` is the tag of a compact message.
+/// Returns `true` if `first` is the tag of a compact message, or of an append with calls.
 pub(in crate::cache::node) fn begins_with(first: u8) -> bool {
-    matches!(first, FORWARD | ANSWER | APPEND | ACK)
+    matches!(first, FORWARD | ANSWER | APPEND | ACK | tracked::TAG)
 }
 
 // Encoding.
@@ -297,26 +297,14 @@ pub(in crate::cache::node) fn read(reader: &mut Reader<'_>) -> Result<Message, T
     match reader.byte()? {
         FORWARD => read_forward(reader),
         ANSWER => read_answer(reader),
-        APPEND => {
-            let (partition, session, epoch) = read_replica_header(reader)?;
-            let mut decoder = VersionDecoder(Some((Cow::Borrowed(&epoch), 0)));
-            let all_have = decoder.version(reader)?;
-            let prev = decoder.version(reader)?;
-            let awaited = read_flag(reader)?;
-            // An entry takes at least one byte for its version and two for its record.
-            let count = reader.count(3)?;
-            if count > super::MAX_MESSAGES {
-                return Err(TermError::malformed("too many writes in one message"));
+        APPEND => read_append(reader, AppendedCalls::new()),
+        tracked::TAG => {
+            let calls = tracked::read_calls(reader)?;
+            if reader.peek() != Some(APPEND) {
+                return tracked::read_general_append(reader, calls).map(Message::Base);
             }
-            let mut entries = Writes::with_capacity(count.min(MAX_PREALLOC));
-            for _ in 0..count {
-                let version =
-                    decoder.version(reader)?.ok_or_else(|| TermError::malformed("missing version"))?;
-                entries.push((version, Write::Put(reader.record()?)));
-            }
-            let calls = AppendedCalls::new();
-            let message = ReplicaMessage::Append { epoch, prev, entries, all_have, awaited, calls };
-            Ok(CacheMessage::Replica { partition, session, message }.into())
+            reader.byte()?;
+            read_append(reader, calls)
         }
         ACK => {
             let (partition, session, epoch) = read_replica_header(reader)?;
@@ -332,6 +320,31 @@ pub(in crate::cache::node) fn read(reader: &mut Reader<'_>) -> Result<Message, T
 
 /// The most items to preallocate for, since counts are untrusted.
 const MAX_PREALLOC: usize = 4;
+
+/// Decodes an append from after its tag.
+#[inline(always)]
+fn read_append(reader: &mut Reader<'_>, calls: AppendedCalls) -> Result<Message, TermError> {
+    let (partition, session, epoch) = read_replica_header(reader)?;
+    let mut decoder = VersionDecoder(Some((Cow::Borrowed(&epoch), 0)));
+    let all_have = decoder.version(reader)?;
+    let prev = decoder.version(reader)?;
+    let awaited = read_flag(reader)?;
+    // An entry takes at least one byte for its version and two for its record.
+    let count = reader.count(3)?;
+    if count > super::MAX_MESSAGES {
+        return Err(TermError::malformed("too many writes in one message"));
+    }
+    if count < calls.len() {
+        return Err(tracked::calls_without_entries());
+    }
+    let mut entries = Writes::with_capacity(count.min(MAX_PREALLOC));
+    for _ in 0..count {
+        let version = decoder.version(reader)?.ok_or_else(|| TermError::malformed("missing version"))?;
+        entries.push((version, Write::Put(reader.record()?)));
+    }
+    let message = ReplicaMessage::Append { epoch, prev, entries, all_have, awaited, calls };
+    Ok(CacheMessage::Replica { partition, session, message }.into())
+}
 
 #[inline]
 fn read_replica_header(reader: &mut Reader<'_>) -> Result<(PartitionId, u32, Epoch), TermError> {

@@ -11,14 +11,12 @@
 //! The tag is hexadecimal. The origin takes eight little-endian bytes, and all other numbers are varints. The append is
 //! in the compact encoding or in the general one.
 
-use super::CodecError;
 use crate::cache::node::message::CacheMessage;
-use crate::cache::node::tagged::Message;
 use crate::cache::replica::{AppendedCalls, CallId, CallResult, Count, ReplicaMessage};
 use crate::cache::term::{Reader, TermError, write_varint};
 
 /// The first byte of an append with calls.
-pub(in crate::cache::node) const TAG: u8 = 0x62;
+pub(super) const TAG: u8 = 0x62;
 
 const NONE: u8 = 0;
 const NEXT_ENTRY: u8 = 1;
@@ -74,31 +72,36 @@ pub(super) fn write_calls(message: &CacheMessage, out: &mut Vec<u8>) {
     }
 }
 
-/// Decodes an append with calls, from after its tag. Returns it with the remaining bytes.
-pub(in crate::cache::node) fn read_append(bytes: &[u8]) -> Result<(Message, &[u8]), CodecError> {
-    let mut reader = Reader::new(bytes);
-    let results = read_results(&mut reader).map_err(super::malformed)?;
-    if reader.peek() == Some(TAG) {
-        return Err(super::malformed("calls without an append"));
-    }
-    let (mut message, rest) = Message::decode(reader.rest())?;
+/// Decodes an append in the general encoding, and gives it the calls that preceded it.
+pub(super) fn read_general_append(
+    reader: &mut Reader<'_>,
+    results: AppendedCalls,
+) -> Result<CacheMessage, TermError> {
+    let (mut message, rest) =
+        super::read(reader.rest()).map_err(|error| TermError::malformed(&error.to_string()))?;
+    *reader = Reader::new(rest);
     match &mut message {
-        Message::Base(CacheMessage::Replica {
-            message: ReplicaMessage::Append { entries, calls, .. },
-            ..
-        }) if (1..=entries.len()).contains(&results.len()) => {
+        CacheMessage::Replica { message: ReplicaMessage::Append { entries, calls, .. }, .. }
+            if results.len() <= entries.len() =>
+        {
             *calls = results;
         }
-        _ => return Err(super::malformed("calls without their log entries")),
+        _ => return Err(calls_without_entries()),
     }
-    Ok((message, rest))
+    Ok(message)
 }
 
-fn read_results(reader: &mut Reader<'_>) -> Result<AppendedCalls, TermError> {
+pub(super) fn calls_without_entries() -> TermError {
+    TermError::malformed("calls without their log entries")
+}
+
+/// Decodes the calls of an append, from after the tag.
+#[inline]
+pub(super) fn read_calls(reader: &mut Reader<'_>) -> Result<AppendedCalls, TermError> {
     // A result takes at least one byte, and its log entry three.
     let count = reader.count(4)?;
-    if count > super::MAX_MESSAGES {
-        return Err(TermError::malformed("too many calls in one message"));
+    if !(1..=super::MAX_MESSAGES).contains(&count) {
+        return Err(TermError::malformed("no calls, or too many in one message"));
     }
     let mut results = AppendedCalls::new();
     for _ in 0..count {

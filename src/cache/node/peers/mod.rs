@@ -319,13 +319,14 @@ impl Peers {
         self.lingering.values().min().copied()
     }
 
-    /// Returns the session number for `peer`. Both sides compute the same value, and it changes when either
-    /// side reopens the cache.
+    /// Like [`Peers::session_up`], but also during the handshake.
+    #[cfg(feature = "testing")]
     pub(super) fn session(&self, peer: &Peer) -> Option<u32> {
         self.opening_of(peer).map(|theirs| self.opening.wrapping_add(theirs))
     }
 
-    /// Like [`Peers::session`], but returns `None` unless the peer is up.
+    /// Returns the session number for `peer`, if it is up. Both sides compute the same value, and it changes when either
+    /// side reopens the cache.
     pub(super) fn session_up(&self, peer: &Peer) -> Option<u32> {
         let known = self.known.get(peer).filter(|known| known.is_up())?;
         known.announced.opening().map(|theirs| self.opening.wrapping_add(theirs))
@@ -505,14 +506,19 @@ impl Peers {
         PeerUpdate { down, changed, ended: changed && known.was_up, ..PeerUpdate::default() }
     }
 
-    /// Handles a message with the correct session number, which proves that the peer has received our
-    /// `Hello`. Returns `true` if the peer thereby came up.
-    pub(super) fn handle_session(&mut self, from: &Peer) -> bool {
-        let Some(known) = self.known.get_mut(from) else { return false };
+    /// Handles the session number of a message. The correct one proves that the peer has received our `Hello`.
+    /// Returns whether the peer thereby came up, or `None` for another number.
+    #[inline]
+    pub(super) fn handle_session(&mut self, from: &Peer, session: u32) -> Option<bool> {
+        let known = self.known.get_mut(from)?;
+        let Announcement::Open { opening, .. } = known.announced else { return None };
+        if self.opening.wrapping_add(opening) != session {
+            return None;
+        }
         let was_up = known.is_up();
         known.has_our_hello = true;
         known.was_up |= known.is_up();
-        known.is_up() && !was_up
+        Some(known.is_up() && !was_up)
     }
 }
 
