@@ -8,8 +8,7 @@
 #
 # One crash, and a rollout, need no operator. But a new pod proves nothing about the absent ones, which may be running
 # across a network split. So if two pods are lost at once, or one of the first two that open a new history, the others
-# refuse calls to it. Their check `majority` names the pods for which they wait. When you know that those have stopped,
-# run
+# refuse calls to it. Their check `majority` names the pods for which they wait. Once those have certainly stopped, run
 #
 #   kubectl exec deploy/chat -- /proc/1/exe accept-loss
 #

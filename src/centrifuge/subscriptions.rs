@@ -97,7 +97,7 @@ impl Prepared {
         let mut result =
             SubscribeResult { expires: expiry.is_set(), ttl: expiry.ttl(), ..Default::default() };
         result.was_recovering = self.recovers_after.is_some();
-        let Some(position) = entrance.position(&self.group) else { return result };
+        let Some(start) = entrance.start(&self.group) else { return result };
         result.recoverable = true;
         result.positioned = true;
         match entrance.take_first_page(&self.group, limit).zip(self.recovers_after) {
@@ -109,8 +109,8 @@ impl Prepared {
                     page.messages.iter().map(|message| pushes::stored(encoding, message)).collect();
             }
             None => {
-                result.epoch = epoch_text(position.epoch());
-                result.offset = position.offset();
+                result.epoch = epoch_text(start.epoch);
+                result.offset = start.offset;
             }
         }
         result

@@ -96,6 +96,7 @@ async fn run(shared: Arc<Shared>) {
                 }
             }
             () = shared.disturbed.notified() => rounds.disturb(driver.now()),
+            () = shared.has_new_empty_log.notified() => rounds.hasten(driver.now()),
         }
     }
 }

@@ -7,11 +7,11 @@ use serde::Deserialize;
 use super::MAX_PAYLOAD_LEN;
 use super::rules::{Mutation, Rules};
 use crate::cache::kind::CacheKind;
-use crate::cache::legacy_log::{MergeRules, Retention};
-use crate::cache::logs::WRITER_TTL;
+use crate::cache::logs::{LogOptions, MergeRules, Retention, WRITER_TTL};
 use crate::cache::{CacheConfig, LossPolicy, WriteMode};
 use crate::config::link_defaults::{IsSet, LinkTimes};
 use crate::config::{ConfigError, input, output, within};
+use crate::driver::random_seed;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 /// How long a history waits for absent nodes. A node that only subscribes and is cut off for less time resumes without
@@ -80,6 +80,10 @@ pub struct HistoryConfig {
     pub(crate) rules: Rules,
     #[serde(skip)]
     pub(crate) merge_rules: MergeRules,
+    /// True to keep the logs in `cache::logs`, and not as records. Only tests set it, because no records can be imported
+    /// yet.
+    #[serde(skip)]
+    pub(crate) has_own_storage: bool,
     #[serde(skip)]
     is_timeout_set: IsSet,
 }
@@ -98,7 +102,7 @@ output::serialize_options! {
         require_majority,
     },
     unset: require_majority,
-    skip: rules, merge_rules, is_timeout_set
+    skip: rules, merge_rules, has_own_storage, is_timeout_set
 }
 
 impl Default for HistoryConfig {
@@ -116,6 +120,7 @@ impl Default for HistoryConfig {
             require_majority: None,
             rules: Rules::all(),
             merge_rules: MergeRules::all(),
+            has_own_storage: cfg!(feature = "testing") && std::env::var_os("MUSTER_TEST_LOGS").is_some(),
             is_timeout_set: IsSet(false),
         }
     }
@@ -204,7 +209,13 @@ impl HistoryConfig {
             (false, None) => LossPolicy::AnySide,
         };
         let named = CacheConfig::new(CacheKind::Logs.cache_name(&self.name));
-        CacheConfig { require_majority: self.require_majority, merge_rules: self.merge_rules, ..named }
+        let logs = LogOptions {
+            retention: self.retention(),
+            seed: random_seed(),
+            has_own_storage: self.has_own_storage,
+            rules: self.merge_rules,
+        };
+        CacheConfig { require_majority: self.require_majority, logs, ..named }
             .partitions(64)
             .replicas(self.replicas)
             .expected_nodes(self.expected_nodes)

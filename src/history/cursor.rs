@@ -55,32 +55,45 @@ pub(super) struct Cursor {
     trail: Vec<Mark>,
     /// Until the first item, missing messages up to this offset need no reset.
     optional_through: u64,
+    /// That of the last page or message.
+    channel_epoch: Option<u64>,
     rules: Rules,
 }
 
 impl Cursor {
-    pub(super) fn after(position: Position, rules: Rules) -> Self {
-        Self { position, trail: Vec::new(), optional_through: 0, rules }
+    pub(super) fn after(position: Position, channel_epoch: Option<u64>, rules: Rules) -> Self {
+        Self { position, trail: Vec::new(), optional_through: 0, channel_epoch, rules }
     }
 
     /// Creates the cursor for `start`, from a page whose query had its [count](Start::count).
     pub(super) fn new(start: Start, tag: Tag, page: &Page, rules: Rules) -> Self {
         let extent = &page.extent;
         match start {
-            Start::After(position) => Self::after(position, rules),
-            Start::Beginning => Self::after(Position { tag, mark: extent.mark_at(0) }, rules),
+            Start::After(position) => Self::after(position, page.channel_epoch, rules),
+            Start::Beginning => {
+                Self::after(Position { tag, mark: extent.mark_at(0) }, page.channel_epoch, rules)
+            }
             Start::Now | Start::Last(_) => {
                 let mark =
                     extent.mark_near(start.count().map_or(extent.last, |count| page.before_last(count)));
-                Self { optional_through: extent.last, ..Self::after(Position { tag, mark }, rules) }
+                Self {
+                    optional_through: extent.last,
+                    ..Self::after(Position { tag, mark }, page.channel_epoch, rules)
+                }
             }
         }
     }
 
     /// Returns a new cursor in the same group.
     #[cfg(feature = "websocket")]
-    pub(super) fn fork(&self, mark: Mark) -> Self {
-        Self::after(Position { mark, ..self.position }, self.rules)
+    pub(super) fn fork(&self, mark: Mark, channel_epoch: Option<u64>) -> Self {
+        Self::after(Position { mark, ..self.position }, channel_epoch, self.rules)
+    }
+
+    /// Returns the channel epoch under which the cursor's offset names its position.
+    #[cfg(feature = "websocket")]
+    pub(super) fn channel_epoch(&self) -> u64 {
+        self.channel_epoch.unwrap_or(self.mark().epoch)
     }
 
     pub(super) fn position(&self) -> Position {
@@ -92,18 +105,32 @@ impl Cursor {
     }
 
     /// Moves to the next mark, and returns its message if it has one.
-    pub(super) fn advance(&mut self, mark: Mark, content: Option<Content>) -> Option<HistoryEvent> {
+    pub(super) fn advance(
+        &mut self,
+        mark: Mark,
+        content: Option<Content>,
+        channel_epoch: Option<u64>,
+    ) -> Option<HistoryEvent> {
         self.move_to(mark);
+        self.channel_epoch = channel_epoch;
         let content = content?;
         self.optional_through = 0;
-        Some(HistoryEvent::Message(HistoryMessage::new(self.position, content)))
+        Some(HistoryEvent::Message(HistoryMessage::new(self.position, content, channel_epoch)))
+    }
+
+    /// Moves past the trimmed messages up to `mark`, and returns the reset for them.
+    pub(super) fn skip_to(&mut self, mark: Mark) -> HistoryEvent {
+        self.move_to(mark);
+        HistoryEvent::Reset(Reset { cause: ResetCause::Trimmed, position: self.position })
     }
 
     /// Returns the next item, or `None` if `page` has no more for this cursor.
     pub(super) fn next_in(&mut self, page: &Page) -> Option<HistoryEvent> {
         let (cause, mutation) = match judge(page, self.mark()) {
             Verdict::Next(mark, content) => {
-                return self.advance(mark, content.cloned()).or_else(|| self.next_in(page));
+                return self
+                    .advance(mark, content.cloned(), page.channel_epoch)
+                    .or_else(|| self.next_in(page));
             }
             Verdict::End | Verdict::Elsewhere => return None,
             Verdict::Trimmed(mark) => {
@@ -119,6 +146,7 @@ impl Cursor {
             }
         };
         self.optional_through = 0;
+        self.channel_epoch = page.channel_epoch;
         if self.rules.breaks(mutation) {
             return self.next_in(page);
         }

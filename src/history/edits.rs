@@ -13,8 +13,7 @@ use tokio::time::timeout;
 use super::notice::{Notice, broadcast};
 use super::shared::Shared;
 use super::{HistoryError, follower};
-use crate::cache::legacy_log::Action;
-use crate::cache::logs::Edit;
+use crate::cache::logs::{Action, Edit};
 use crate::cache::{Applied, CacheError};
 use crate::types::Group;
 
@@ -38,7 +37,7 @@ pub(super) async fn apply(shared: &Arc<Shared>, group: Group, edit: Edit) -> Res
     let shared = shared.clone();
     driver.tasks.spawn_untracked(async move {
         let _running = running;
-        let result = shared.call::<u64>(&group, Action::Edit(edit, shared.config.retention())).await;
+        let result = shared.call::<u64>(&group, Action::Edit(edit)).await;
         let notice = match &result {
             Ok(through) => Some(Notice::Edited { through: former.max(*through) }),
             Err(error) if error.applied() != Applied::No => Some(Notice::Check),

@@ -19,7 +19,8 @@ pub enum Start {
     /// After the message at this position.
     After(Position),
     /// At the group's first message. If that is no longer retained, a [`Trimmed`](ResetCause::Trimmed) reset comes
-    /// first. Use it where the messages make sense only as a whole, such as the tokens of one answer.
+    /// first. Use it where the messages make sense only as a whole, such as the tokens of one answer. A group that the
+    /// history has lost or forgotten altogether looks like a new one, and gives no reset.
     Beginning,
 }
 
@@ -59,18 +60,38 @@ impl HistoryEvent {
 }
 
 /// A published message. Cloning it copies neither its payload nor its headers.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Eq)]
 pub struct HistoryMessage {
     pub(super) position: Position,
     pub(super) former: Option<Position>,
     pub(super) payload: Bytes,
     pub(super) headers: Headers,
+    /// The [channel epoch](crate::cache::logs#terms) under which the offset names this message.
+    #[cfg_attr(not(feature = "websocket"), allow(dead_code, reason = "only Centrifugo's protocol has it"))]
+    pub(crate) channel_epoch: u64,
+}
+
+/// Ignores the channel epoch, which can differ between two reads of one message.
+impl PartialEq for HistoryMessage {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { position, former, payload, headers, channel_epoch: _ } = self;
+        (position, former, payload, headers)
+            == (&other.position, &other.former, &other.payload, &other.headers)
+    }
 }
 
 impl HistoryMessage {
-    pub(super) fn new(position: Position, content: Content) -> Self {
+    /// Without a `channel_epoch`, the log is kept as records, and the epoch of each message takes its place.
+    pub(super) fn new(position: Position, content: Content, channel_epoch: Option<u64>) -> Self {
         let Content { payload, headers, former } = content;
-        Self { position, former: former.map(|mark| Position { mark, ..position }), payload, headers }
+        let channel_epoch = channel_epoch.unwrap_or(position.epoch());
+        Self {
+            position,
+            former: former.map(|mark| Position { mark, ..position }),
+            payload,
+            headers,
+            channel_epoch,
+        }
     }
 
     /// Returns the message's place in its group. The publisher was given this position, unless a network split

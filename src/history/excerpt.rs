@@ -5,24 +5,24 @@ use super::position::Tag;
 use super::shared::Shared;
 use super::{HistoryError, HistoryMessage, Mark, Start};
 use crate::cache::CacheError;
-use crate::cache::logs::{BATCH_LEN, Extent, Page, Query};
+use crate::cache::logs::{BATCH_LEN, Page, Query};
 use crate::types::Group;
 
 /// The messages after an offset, oldest first, or those before it, newest first.
 #[derive(Clone, Copy)]
 pub(crate) struct Range {
     pub(crate) offset: u64,
-    /// The epoch of the offset's message or of a later one. `None` skips the check.
+    /// A channel epoch, as for [`History::recover`](super::History::recover). `None` skips the check.
     pub(crate) epoch: Option<u64>,
     pub(crate) is_reverse: bool,
 }
 
 impl Range {
     /// An offset that has been trimmed with its epoch cannot be checked, and passes.
-    fn is_in(self, extent: &Extent) -> bool {
+    fn is_in(self, page: &Page) -> bool {
         let Some(epoch) = self.epoch else { return true };
         let claimed = Mark { epoch, offset: self.offset.saturating_sub(self.is_reverse.into()) };
-        extent.locate(claimed).is_some() || extent.may_contain(claimed)
+        page.locate(claimed).is_some() || page.extent.may_contain(claimed)
     }
 }
 
@@ -46,6 +46,7 @@ impl PageLimit {
 /// Some messages of a log, and its end.
 pub(crate) struct Excerpt {
     pub(crate) messages: Vec<HistoryMessage>,
+    /// The last offset, and the channel epoch.
     pub(crate) end: Mark,
 }
 
@@ -58,6 +59,7 @@ struct Reader<'a> {
     messages: Vec<HistoryMessage>,
     /// The end of the log at the last read.
     end: Mark,
+    channel_epoch: Option<u64>,
 }
 
 /// Reads the first messages of `range`, and at least one if `limit` allows any. Skips those that have been trimmed.
@@ -71,16 +73,25 @@ pub(super) async fn read(
     let tag = shared.check(group, Start::Now)?;
     let from = if range.is_reverse { Query::END } else { range.offset.saturating_add(1) };
     let page = shared.fetch(group, &Query::new(from, limit.messages as u64)).await?;
-    if !range.is_in(&page.extent) {
+    if !range.is_in(&page) {
         return Ok(None);
     }
-    let mut reader = Reader { shared, group, tag, limit, messages: Vec::new(), end: page.extent.end() };
+    let mut reader = Reader {
+        shared,
+        group,
+        tag,
+        limit,
+        messages: Vec::new(),
+        end: page.extent.end(),
+        channel_epoch: page.channel_epoch,
+    };
     if range.is_reverse {
         reader.read_backwards(range.offset.min(reader.end.next())).await?;
     } else {
         reader.read_forwards(page).await?;
     }
-    Ok(Some(Excerpt { messages: reader.messages, end: reader.end }))
+    let end = Mark { epoch: reader.channel_epoch.unwrap_or(reader.end.epoch), ..reader.end };
+    Ok(Some(Excerpt { messages: reader.messages, end }))
 }
 
 impl Reader<'_> {
@@ -122,7 +133,7 @@ impl Reader<'_> {
         if !page.extent.may_contain(self.end) {
             return Ok(None);
         }
-        self.end = page.extent.end();
+        (self.end, self.channel_epoch) = (page.extent.end(), page.channel_epoch);
         Ok(Some(page))
     }
 

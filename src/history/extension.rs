@@ -11,7 +11,7 @@ use super::buffers::Buffers;
 use super::shared::Shared;
 use super::{checker, sweeper};
 use crate::cache::Cache;
-use crate::cache::legacy_log::MergeMutation;
+use crate::cache::logs::MergeMutation;
 use crate::driver::Driver;
 use crate::driver::extension::{Extension, HandOver};
 use crate::requests::{self, Handler, Request};

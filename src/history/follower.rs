@@ -133,10 +133,26 @@ impl Follower {
         state.feed.is_following()
     }
 
-    /// Returns the newest mark that the feed has.
+    pub(super) fn channel_epoch(&self) -> Option<u64> {
+        self.0.state.lock().feed.channel_epoch()
+    }
+
+    /// See [`Feed::trimmed_after`].
+    pub(super) fn trimmed_after(&self, mark: Mark) -> Option<Mark> {
+        self.0.state.lock().feed.trimmed_after(mark)
+    }
+
+    /// Returns the newest mark that the feed has, and its channel epoch.
     #[cfg(feature = "websocket")]
-    pub(super) fn end(&self) -> Option<Mark> {
-        self.0.state.lock().feed.end()
+    pub(super) fn end(&self) -> (Option<Mark>, Option<u64>) {
+        let feed = &self.0.state.lock().feed;
+        (feed.end(), feed.channel_epoch())
+    }
+
+    /// See [`Feed::locate`].
+    #[cfg(feature = "centrifuge")]
+    pub(super) fn locate(&self, claimed: Mark) -> Option<Mark> {
+        self.0.state.lock().feed.locate(claimed)
     }
 
     #[cfg(feature = "centrifuge")]
@@ -396,6 +412,9 @@ impl Task {
                     state.report_size(buffers);
                 });
                 buffers.enforce();
+                if page.channel_epoch.is_some() && page.extent.last == 0 {
+                    self.inner.shared.has_new_empty_log.notify_one();
+                }
                 Ok(page)
             }
             Err(CacheError::Stopped | CacheError::Interrupted) => return Err(CacheError::Stopped.into()),

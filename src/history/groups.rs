@@ -6,18 +6,17 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
 use futures_core::Stream;
 
 use super::HistoryError;
 use super::shared::Shared;
-use crate::cache::legacy_log::Listing;
+use crate::cache::api::log::Listing;
 use crate::cache::{CacheError, PartitionId};
 use crate::driver::readiness::Reason;
 use crate::runtime::coop;
 use crate::types::Group;
 
-type Fetch = Pin<Box<dyn Future<Output = Result<Option<(Vec<Bytes>, Walk)>, CacheError>> + Send>>;
+type Fetch = Pin<Box<dyn Future<Output = Result<Option<(Vec<Group>, Walk)>, CacheError>> + Send>>;
 
 /// A [`Stream`] of the groups of a history.
 ///
@@ -31,7 +30,7 @@ type Fetch = Pin<Box<dyn Future<Output = Result<Option<(Vec<Bytes>, Walk)>, Cach
 /// [majority](crate::guide::failures#the-majority), or if the scope stops.
 #[must_use = "a stream reads nothing until it is polled"]
 pub struct HistoryGroups {
-    names: std::vec::IntoIter<Bytes>,
+    names: std::vec::IntoIter<Group>,
     /// The read of the next page, which starts when `names` is exhausted.
     fetch: Option<Fetch>,
 }
@@ -45,7 +44,7 @@ struct Walk {
 
 impl Walk {
     /// Returns the names of the next page, or `None` after the last partition.
-    async fn fetch(mut self) -> Result<Option<(Vec<Bytes>, Self)>, CacheError> {
+    async fn fetch(mut self) -> Result<Option<(Vec<Group>, Self)>, CacheError> {
         let Shared { driver, cache, config, .. } = &*self.shared;
         while self.partition < cache.config().partitions {
             let partition = PartitionId::new(self.partition);
@@ -60,7 +59,7 @@ impl Walk {
                 return Ok(Some((names, self)));
             }
             self.partition += 1;
-            self.listing = Listing::new();
+            self.listing = cache.begin_listing();
         }
         Ok(None)
     }
@@ -68,7 +67,7 @@ impl Walk {
 
 impl HistoryGroups {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
-        let walk = Walk { shared, partition: 0, listing: Listing::new() };
+        let walk = Walk { partition: 0, listing: shared.cache.begin_listing(), shared };
         Self { names: Vec::new().into_iter(), fetch: Some(Box::pin(walk.fetch())) }
     }
 
@@ -83,7 +82,7 @@ impl HistoryGroups {
     fn poll_group(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Group, HistoryError>>> {
         loop {
             if let Some(name) = self.names.next() {
-                return Poll::Ready(Some(Ok(name.into())));
+                return Poll::Ready(Some(Ok(name)));
             }
             let Some(fetch) = &mut self.fetch else { return Poll::Ready(None) };
             let page = ready!(fetch.as_mut().poll(context));

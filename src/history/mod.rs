@@ -275,6 +275,7 @@ pub use groups::HistoryGroups;
 pub use new_message::NewMessage;
 pub(crate) use pages::Direction;
 pub use position::{ParsePositionError, Position};
+use publisher::Stored;
 use shared::Shared;
 #[cfg(feature = "centrifuge")]
 pub(crate) use subscription::FirstPage;
@@ -320,6 +321,7 @@ impl Muster {
         let shared = cache.attach(&new);
         let is_first_handle = Arc::ptr_eq(&shared, &new);
         if is_first_handle && let Some(histories) = self.driver().extension::<Histories>() {
+            cache.set_retention(config.retention());
             histories.buffers.add_history(&shared);
             histories.start_sweeper(&shared);
             histories.serve(self.driver(), &config.name, &cache);
@@ -386,7 +388,7 @@ impl History {
         message: impl Into<NewMessage>,
     ) -> Result<Position, HistoryError> {
         let result = publisher::publish(&self.0, group.into(), None, message.into()).await;
-        Ok(coop::spend_on_error(result).await?.position)
+        Ok(coop::spend_on_error(result).await?.published.position)
     }
 
     /// Publishes like [`History::publish`], unless a message with this idempotency key was appended to
@@ -441,14 +443,21 @@ impl History {
         key: impl AsRef<[u8]>,
         message: impl Into<NewMessage>,
     ) -> Result<Published, HistoryError> {
-        let key = key.as_ref();
+        Ok(self.publish_with_key(group.into(), key.as_ref(), message.into()).await?.published)
+    }
+
+    async fn publish_with_key(
+        &self,
+        group: Group,
+        key: &[u8],
+        message: NewMessage,
+    ) -> Result<Stored, HistoryError> {
         if !(1..=MAX_KEY_LEN).contains(&key.len()) {
             coop::spend().await;
             return Err(HistoryError::KeyLength { given: key.len(), max: MAX_KEY_LEN });
         }
         let key = Bytes::copy_from_slice(key);
-        let result = publisher::publish(&self.0, group.into(), Some(key), message.into()).await;
-        coop::spend_on_error(result).await
+        coop::spend_on_error(publisher::publish(&self.0, group, Some(key), message).await).await
     }
 
     /// Subscribes to the messages of `group`, beginning at `start`.
@@ -472,11 +481,17 @@ impl History {
         let tag = coop::spend_on_error(self.0.check(&group, start)).await?;
         let follower = follower::attach(&self.0, &group, start);
         let cursor = match start {
-            Start::After(position) if follower.is_following() => Cursor::after(position, self.0.config.rules),
+            Start::After(position) if follower.is_following() => {
+                Cursor::after(position, follower.channel_epoch(), self.0.config.rules)
+            }
             _ => Cursor::new(start, tag, &*follower.page_for(start).await?, self.0.config.rules),
         };
         coop::spend().await;
-        Ok(HistorySubscription::new(follower, cursor))
+        let mut subscription = HistorySubscription::new(follower, cursor);
+        if start.first_offset().is_some() {
+            subscription.skip_trimmed();
+        }
+        Ok(subscription)
     }
 
     /// Reads up to `limit` stored messages of `group`, beginning at `start`, without subscribing.
@@ -597,8 +612,9 @@ impl History {
         pages::read(&self.0, group, direction, limit, Some(max_bytes)).await
     }
 
-    /// Subscribes after `claimed`, which has a message's offset and the epoch of that message or of a later one. Returns
-    /// `false` with a subscription from the end of the log if messages after it are missing.
+    /// Subscribes after `claimed`, which has a message's offset and a [channel epoch](crate::cache::logs#terms). For a log
+    /// in records, that is the epoch of the message or of a later one. Returns `false` with a subscription from the end
+    /// of the log if messages after it are missing.
     #[cfg(feature = "centrifuge")]
     pub(crate) async fn recover(
         &self,
@@ -609,6 +625,12 @@ impl History {
         let mut subscription = self.subscribe(group.clone(), Start::After(position)).await?;
         let is_recovered = subscription.recover().await?;
         Ok((subscription, is_recovered))
+    }
+
+    /// Publishes like [`History::publish`].
+    #[cfg(feature = "centrifuge")]
+    pub(crate) async fn store(&self, group: Group, message: NewMessage) -> Result<Stored, HistoryError> {
+        coop::spend_on_error(publisher::publish(&self.0, group, None, message).await).await
     }
 
     /// Reads the first messages of `range`. Returns `None` if its position is not in the log.
@@ -653,12 +675,12 @@ impl History {
         group: Group,
         key: &[u8],
         message: impl Into<NewMessage>,
-    ) -> Result<Published, HistoryError> {
+    ) -> Result<Stored, HistoryError> {
         let charge = self.0.keys.lock().charge(sender, &group, key, self.0.driver.now());
         let charge = coop::spend_on_error(charge.ok_or(HistoryError::TooManyKeys)).await?;
-        let result = self.publish_if_new(group, key, message).await;
+        let result = self.publish_with_key(group, key, message.into()).await;
         let may_be_stored = match &result {
-            Ok(published) => !published.is_repeat,
+            Ok(stored) => !stored.published.is_repeat,
             Err(error) => error.applied() != crate::cache::Applied::No,
         };
         if !may_be_stored {

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::cache::logs::{HeaderTable, Headers, Mark, Trailer};
+use crate::cache::logs::{Channel, HeaderTable, Headers, Mark, Trailer};
 use crate::node::relay::{Audience, NewCast};
 use crate::types::Group;
 
 /// Upper bounds on the encoding of a notice without its payloads, and of the length of a payload.
-const FIXED_BYTES: usize = 40;
+const FIXED_BYTES: usize = 64;
 const LENGTH_BYTES: usize = 4;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -29,8 +29,8 @@ pub(super) struct Batch {
     pub(super) previous: Mark,
     pub(super) epoch: u64,
     pub(super) payloads: Vec<Bytes>,
-    /// Absent if no message has any.
-    pub(super) headers: Trailer<HeaderTable>,
+    /// Absent if no message has headers, and the log is kept as records.
+    ending: Trailer<(HeaderTable, Trailer<Channel>)>,
 }
 
 impl Notice {
@@ -50,13 +50,18 @@ impl Notice {
 }
 
 impl Batch {
-    pub(super) fn new(previous: Mark, epoch: u64) -> Self {
-        Self { previous, epoch, payloads: Vec::new(), headers: Trailer(None) }
+    pub(super) fn new(previous: Mark, epoch: u64, channel: Option<Channel>) -> Self {
+        let ending = Trailer(channel.map(|channel| (HeaderTable::default(), Trailer(Some(channel)))));
+        Self { previous, epoch, payloads: Vec::new(), ending }
+    }
+
+    pub(super) fn channel(&self) -> Option<Channel> {
+        self.ending.0.as_ref()?.1.0
     }
 
     pub(super) fn push(&mut self, payload: Bytes, headers: &Headers) {
         if !headers.is_empty() {
-            self.headers.0.get_or_insert_default().insert(self.payloads.len(), headers);
+            self.ending.0.get_or_insert_default().0.insert(self.payloads.len(), headers);
         }
         self.payloads.push(payload);
     }
@@ -64,12 +69,12 @@ impl Batch {
     /// Returns the bytes of all payloads and headers.
     pub(super) fn bytes(&self) -> usize {
         self.payloads.iter().map(Bytes::len).sum::<usize>()
-            + self.headers.0.as_ref().map_or(0, HeaderTable::bytes)
+            + self.ending.0.as_ref().map_or(0, |(headers, _)| headers.bytes())
     }
 
     /// Returns the messages in their order.
     pub(super) fn into_messages(self) -> impl Iterator<Item = (Bytes, Headers)> {
-        let headers = self.headers.0.unwrap_or_default();
+        let (headers, _) = self.ending.0.unwrap_or_default();
         self.payloads.into_iter().enumerate().map(move |(index, payload)| (payload, headers.get(index)))
     }
 

@@ -186,6 +186,10 @@ pub(super) fn messages_of(
 ) -> impl DoubleEndedIterator<Item = HistoryMessage> {
     let (messages, _) = page.split_after(end.saturating_sub(1));
     messages.iter().map(move |(offset, content)| {
-        HistoryMessage::new(Position { tag, mark: page.extent.mark_at(*offset) }, content.clone())
+        HistoryMessage::new(
+            Position { tag, mark: page.extent.mark_at(*offset) },
+            content.clone(),
+            page.channel_epoch,
+        )
     })
 }

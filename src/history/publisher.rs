@@ -15,13 +15,21 @@ use super::notice::{Batch, Notice, broadcast};
 use super::queues::{Call, Placed, Pushed};
 use super::shared::Shared;
 use super::{HistoryError, MAX_PAYLOAD_LEN, NewMessage, Position, Published, Start};
-use crate::cache::legacy_log::{Action, Append, Appended, LogCommand, LogResult};
-use crate::cache::logs::HeaderTable;
+use crate::cache::api::log::LogResult;
+use crate::cache::logs::{Action, Append, Appended, Command, Draft, Skip};
 use crate::cache::{Applied, CacheError};
 use crate::muster::{MAX_HEADERS_LEN, headers_len};
 use crate::types::Group;
 
 const NOT_STARTED: CacheError = CacheError::Timeout { applied: Applied::No };
+
+/// The result of a publish.
+pub(crate) struct Stored {
+    pub(crate) published: Published,
+    /// The [channel epoch](crate::cache::logs#terms) under which the position's offset names the message.
+    #[cfg_attr(not(feature = "centrifuge"), allow(dead_code, reason = "only that protocol has it"))]
+    pub(crate) channel_epoch: u64,
+}
 
 /// Queues one message for `group`, starts the group's appender if there is none, and waits for the message's position.
 pub(super) async fn publish(
@@ -29,7 +37,7 @@ pub(super) async fn publish(
     group: Group,
     key: Option<Bytes>,
     message: NewMessage,
-) -> Result<Published, HistoryError> {
+) -> Result<Stored, HistoryError> {
     let tag = shared.check(&group, Start::Now)?;
     let NewMessage { payload, headers } = message;
     let given = payload.len();
@@ -59,8 +67,8 @@ pub(super) async fn publish(
         }
     }
     let result = if let Some(early) = early { early } else { result.await };
-    let Placed { mark, is_repeat } = result.map_err(|_| CacheError::Interrupted)??;
-    Ok(Published { position: Position { tag, mark }, is_repeat })
+    let Placed { mark, is_repeat, channel_epoch } = result.map_err(|_| CacheError::Interrupted)??;
+    Ok(Stored { published: Published { position: Position { tag, mark }, is_repeat }, channel_epoch })
 }
 
 /// Fails a call that is still in the waiting list when this is dropped.
@@ -88,7 +96,7 @@ struct Appender {
 /// An append, and the calls that share it.
 struct Commit {
     calls: Vec<Call>,
-    command: LogCommand,
+    command: Command,
     deadline: Duration,
 }
 
@@ -101,8 +109,9 @@ impl Appender {
     fn start(mut self) {
         let Some(commit) = self.next_commit() else { return };
         let shared = self.shared.clone();
-        shared.cache.begin_append(commit.command.clone(), commit.deadline, move |answer, has_waited| {
-            match answer.map(|answer| self.shared.cache.end_append(answer)) {
+        let (command, retention) = (commit.command.clone(), shared.config.retention());
+        shared.cache.begin_append(command, retention, commit.deadline, move |answer, has_waited| {
+            match answer.map(|answer| self.shared.cache.end_append(answer, &commit.command)) {
                 // An immediate result goes through a task, or a loop of calls would outrun the local subscribers.
                 Some(Ok(Some(appended))) if has_waited => {
                     let unsent = self.finish(commit.calls, Ok(appended));
@@ -164,15 +173,19 @@ impl Appender {
     }
 
     /// Returns a new append of the messages of `calls`.
-    fn command(&self, calls: &[Call]) -> LogCommand {
+    fn command(&self, calls: &[Call]) -> Command {
         let shared = &self.shared;
-        let messages = calls.iter().map(|call| (call.key.clone(), call.payload.clone())).collect();
-        let append = Append { number: shared.next_number(), messages, retention: shared.config.retention() };
-        let mut headers = HeaderTable::default();
-        for (index, call) in calls.iter().enumerate() {
-            headers.insert(index, &call.headers);
-        }
-        shared.command(&self.group, Action::append(append, headers))
+        let draft = |call: &Call| Draft {
+            key: call.key.clone(),
+            payload: call.payload.clone(),
+            headers: call.headers.clone(),
+        };
+        let append = Append {
+            number: shared.next_number(),
+            is_repeat: false,
+            drafts: calls.iter().map(draft).collect(),
+        };
+        shared.command(&self.group, Action::Append(append))
     }
 
     /// Wakes a drain (the node's orderly departure), which waits for the running publishes, after some have finished.
@@ -199,7 +212,7 @@ impl Appender {
     /// the notice if there is no capacity to broadcast it.
     async fn complete(&self, commit: Commit, first: Option<LogResult<Appended>>) -> Option<Bytes> {
         let Commit { calls, command, deadline } = commit;
-        let result = self.shared.complete(&self.group, command, deadline, first).await;
+        let result = self.shared.complete(command, deadline, first).await;
         self.finish(calls, result)
     }
 
@@ -248,15 +261,22 @@ impl Drop for Appender {
 
 /// Returns the place of each call's message, and the notice of the new messages.
 fn assign(calls: &[Call], appended: &Appended) -> (Vec<Result<Placed, HistoryError>>, Option<Notice>) {
-    let mut batch = Batch::new(appended.previous, appended.end.epoch);
+    let mut batch = Batch::new(appended.previous, appended.end.epoch, appended.channel);
     let mut places = Vec::with_capacity(calls.len());
     for (index, call) in calls.iter().enumerate() {
-        if let Some(original) = appended.duplicates.get(&index) {
-            places.push(Ok(Placed { mark: *original, is_repeat: true }));
-        } else {
-            batch.push(call.payload.clone(), &call.headers);
-            places.push(Ok(Placed { mark: batch.end(), is_repeat: false }));
-        }
+        places.push(match appended.skipped.get(&index) {
+            Some(Skip::TooManyKeys) => Err(HistoryError::TooManyKeys),
+            Some(&Skip::Repeat { mark, is_in_log }) => {
+                // The offset of a message that a clear has taken names another one by now.
+                let channel = appended.channel.filter(|_| is_in_log);
+                Ok(Placed { mark, is_repeat: true, channel_epoch: channel.map_or(mark.epoch, |it| it.epoch) })
+            }
+            None => {
+                batch.push(call.payload.clone(), &call.headers);
+                let channel_epoch = appended.channel.map_or(batch.epoch, |channel| channel.epoch);
+                Ok(Placed { mark: batch.end(), is_repeat: false, channel_epoch })
+            }
+        });
     }
     let notice = if batch.payloads.is_empty() { None } else { Some(Notice::Batch(batch)) };
     (places, notice)

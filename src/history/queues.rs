@@ -33,6 +33,7 @@ pub(super) struct Placed {
     pub(super) mark: Mark,
     /// True if the log had the message before the append.
     pub(super) is_repeat: bool,
+    pub(super) channel_epoch: u64,
 }
 
 pub(super) struct Call {

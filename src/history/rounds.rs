@@ -27,6 +27,12 @@ use crate::types::{NodeId, VecMap};
 /// The shortest pause between two rounds. A lost peer raises a gap in each group, and one round should serve them all.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 
+/// The delay of the round that shows the primary a new follower of an empty log. Until then, an eviction takes that log
+/// for one that a client has only looked at.
+const FIRST_CHECK_DELAY: Duration = Duration::from_secs(2);
+/// The interval at which a round compares all feeds. A primary drops an empty log that no node has checked for a week.
+const FULL_INTERVAL: Duration = Duration::from_secs(86_400);
+
 /// A partition, and a hash of its last write on a node that serves it.
 pub(super) type Served = (PartitionId, u64);
 
@@ -121,6 +127,8 @@ pub(super) struct Rounds {
     due: Duration,
     interval: GrowingInterval,
     not_before: Duration,
+    /// From this time on, the next round compares all feeds.
+    full_at: Duration,
     checkpoints: VecMap<NodeId, Checkpoints>,
 }
 
@@ -130,6 +138,7 @@ impl Rounds {
             due: now + MAX_INTERVAL,
             interval: GrowingInterval::starting_at_max(MIN_INTERVAL),
             not_before: now,
+            full_at: now + FULL_INTERVAL,
             checkpoints: VecMap::new(),
         }
     }
@@ -146,9 +155,18 @@ impl Rounds {
         self.interval.reset();
     }
 
+    /// Schedules a round for a feed that has begun to follow an empty log.
+    pub(super) fn hasten(&mut self, now: Duration) {
+        self.due = self.due.min(now + FIRST_CHECK_DELAY);
+    }
+
     /// Begins a round, and hands it the checkpoints. Only those that it renews remain.
     pub(super) fn begin(&mut self, now: Duration) -> VecMap<NodeId, Checkpoints> {
         self.due = now + self.interval.advance();
+        if self.full_at <= now {
+            self.full_at = now + FULL_INTERVAL;
+            self.checkpoints.clear();
+        }
         std::mem::take(&mut self.checkpoints)
     }
 

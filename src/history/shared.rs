@@ -5,8 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
 use tokio::sync::{Notify, Semaphore};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -24,8 +22,9 @@ use super::position::Tag;
 use super::queues::Queues;
 use super::rules::Mutation;
 use super::{HistoryConfig, HistoryError, Start};
-use crate::cache::legacy_log::{Action, LogCommand, LogPage, LogResult};
-use crate::cache::logs::{Page, Query};
+use crate::cache::api::log::LogResult;
+use crate::cache::legacy_log::FromRecords;
+use crate::cache::logs::{Action, Command, Page, Query};
 use crate::cache::{Applied, Cache, CacheError, PartitionId};
 use crate::driver::{Driver, random_seed};
 use crate::runtime::sync::Mutex;
@@ -54,6 +53,8 @@ pub(super) struct Shared {
     fetches: Box<[Semaphore]>,
     /// Tells the checker that notices of any group may be missing.
     pub(super) disturbed: Notify,
+    /// Tells the checker that a feed has begun to follow an empty log.
+    pub(super) has_new_empty_log: Notify,
     checker: Mutex<Weak<Checker>>,
     /// The random seed of the IDs by which each log recognizes this node's retried appends.
     writer: u64,
@@ -76,6 +77,7 @@ impl Shared {
             queues: Mutex::new(Queues::new(random_seed())),
             followers: Mutex::new(HashMap::new()),
             disturbed: Notify::new(),
+            has_new_empty_log: Notify::new(),
             checker: Mutex::default(),
             writer: random_seed(),
             numbers: AtomicU64::new(1),
@@ -94,7 +96,7 @@ impl Shared {
     }
 
     pub(super) fn partition_of(&self, group: &Group) -> PartitionId {
-        self.command(group, Action::Read(0)).partition(self.cache.config())
+        self.cache.partition_of_log(group)
     }
 
     /// Returns a number above all earlier ones.
@@ -126,68 +128,68 @@ impl Shared {
 
     /// Reads a page, and repeats that like [`Shared::call`].
     pub(super) async fn read(&self, group: &Group, query: &Query) -> Result<Page, CacheError> {
-        Ok(self.call::<LogPage>(group, Action::read(query)).await?.into_page(query))
+        self.call(group, Action::Read(query.clone())).await
     }
 
     /// Like [`Shared::read`], but first waits until the partition has space for another page in flight.
     pub(super) async fn fetch(&self, group: &Group, query: &Query) -> Result<Page, CacheError> {
         let deadline = self.driver.now() + self.config.timeout;
-        let command = self.command(group, Action::read(query));
-        let partition = command.partition(self.cache.config());
-        let _permit = match self.fetches.get(partition.get() as usize) {
+        let _permit = match self.fetches.get(self.partition_of(group).get() as usize) {
             Some(fetches) if query.from != Query::END => {
                 let permit = Box::pin(tokio::time::timeout(self.config.timeout, fetches.acquire())).await;
                 Some(permit.map_err(|_| CacheError::Timeout { applied: Applied::No })?)
             }
             Some(_) | None => None,
         };
-        Ok(self.complete::<LogPage>(group, command, deadline, None).await?.into_page(query))
+        self.complete(self.command(group, Action::Read(query.clone())), deadline, None).await
     }
 
-    pub(super) fn command(&self, group: &Group, action: Action) -> LogCommand {
+    pub(super) fn command(&self, group: &Group, action: Action) -> Command {
         // Epochs are derived from the writer's ID, and those of two groups must differ.
         let writer = xxh3_64_with_seed(group.as_bytes(), self.writer);
-        LogCommand::new(Bytes::copy_from_slice(group.as_bytes()), writer, action)
+        Command::new(group.clone(), writer, action)
     }
 
-    /// Appends the messages that the losing sides of a network split have published to `group`.
+    /// Appends the messages that the losing sides of a network split have published to `group`, if it is kept as
+    /// records.
     pub(super) async fn merge(&self, group: &Group, deadline: Duration) -> Result<(), CacheError> {
-        let command = self.command(group, Action::Merge(self.config.retention()));
+        let command = self.command(group, Action::Read(Query::new(Query::END, 0)));
         let mut may_have_moved = false;
         let result = loop {
-            let step = self.cache.call_log(&command, deadline).await;
+            let step = self.cache.merge_log(&command, self.config.retention(), deadline).await;
             may_have_moved |= !step.as_ref().is_err_and(|error| error.applied() == Applied::No);
             match step {
-                Ok(Some(true)) | Err(_) => break step.map(drop),
+                Ok(true) | Err(_) => break step.map(drop),
                 // A local primary without a backup answers at once, so this loop would otherwise never yield.
-                Ok(Some(false) | None) => tokio::task::yield_now().await,
+                Ok(false) => tokio::task::yield_now().await,
             }
         };
-        // Without the notice, subscribers would get the moved messages only after the checker's next periodic
-        // comparison.
-        let notice = || broadcast(&self.notice_group(group), &Notice::Check.encode());
-        if may_have_moved && !self.driver.is_stopped() && !self.driver.try_broadcast(notice(), false) {
-            let limit = deadline.saturating_sub(self.driver.now());
-            drop(tokio::time::timeout(limit, self.driver.broadcast(notice())).await);
+        if may_have_moved {
+            self.announce_merge(group, deadline).await;
         }
         result
     }
 
+    /// Tells the followers of `group` that a merge may have changed its log. They would otherwise get the moved messages
+    /// only after the checker's next periodic comparison.
+    pub(super) async fn announce_merge(&self, group: &Group, deadline: Duration) {
+        let notice = || broadcast(&self.notice_group(group), &Notice::Check.encode());
+        if !self.driver.is_stopped() && !self.driver.try_broadcast(notice(), false) {
+            let limit = deadline.saturating_sub(self.driver.now());
+            drop(tokio::time::timeout(limit, self.driver.broadcast(notice())).await);
+        }
+    }
+
     /// Runs a command, and repeats it after a transient error until the timeout. If the log must first be merged after
     /// a network split, runs that merge.
-    pub(super) async fn call<T: DeserializeOwned>(
-        &self,
-        group: &Group,
-        action: Action,
-    ) -> Result<T, CacheError> {
-        self.complete(group, self.command(group, action), self.driver.now() + self.config.timeout, None).await
+    pub(super) async fn call<T: FromRecords>(&self, group: &Group, action: Action) -> Result<T, CacheError> {
+        self.complete(self.command(group, action), self.driver.now() + self.config.timeout, None).await
     }
 
     /// Like [`Shared::call`]. `first` is the result of an attempt that the caller has made.
-    pub(super) async fn complete<T: DeserializeOwned>(
+    pub(super) async fn complete<T: FromRecords>(
         &self,
-        group: &Group,
-        mut command: LogCommand,
+        mut command: Command,
         deadline: Duration,
         mut first: Option<LogResult<T>>,
     ) -> Result<T, CacheError> {
@@ -196,7 +198,7 @@ impl Shared {
         loop {
             let result = match first.take() {
                 Some(result) => result,
-                None => self.cache.call_log(&command, deadline).await,
+                None => self.cache.call_log(&command, self.config.retention(), deadline).await,
             };
             let error = match result {
                 Ok(Some(result)) => return Ok(result),
@@ -204,7 +206,7 @@ impl Shared {
                     // The cache may have retried by itself, so an attempt before this answer may have taken effect.
                     in_doubt = true;
                     // Boxed, so that the future of every call need not have room for it.
-                    match Box::pin(self.merge(group, deadline)).await {
+                    match Box::pin(self.merge(&command.log, deadline)).await {
                         Ok(()) => continue,
                         Err(error) => error,
                     }
@@ -213,10 +215,12 @@ impl Shared {
             };
             in_doubt |= error.applied() != Applied::No || error == CacheError::Busy;
             if !error.is_retryable() || self.driver.now() + 2 * RETRY_DELAY > deadline {
-                let is_write = !matches!(command.action, Action::Read(_) | Action::ReadAtMost { .. });
-                return Err(final_error(error, is_write, in_doubt));
+                return Err(final_error(error, !command.is_read(), in_doubt));
             }
-            if let Some(append) = command.action.append_mut()
+            if in_doubt {
+                command.mark_repeated();
+            }
+            if let Action::Append(append) = &mut command.action
                 && self.config.rules.breaks(Mutation::RetryAsNew)
             {
                 append.number = self.next_number();

@@ -12,6 +12,7 @@ use super::cursor::Cursor;
 use super::feed::Next;
 use super::follower::Follower;
 use super::{HistoryEvent, Position};
+use crate::cache::logs::Mark;
 use crate::runtime::coop;
 use crate::types::Group;
 
@@ -88,11 +89,18 @@ pub struct HistorySubscription {
     follower: Arc<Follower>,
     id: u64,
     cursor: Cursor,
+    /// Set if the first item is a reset, to this mark. Boxed, because few subscriptions have one.
+    trimmed: Option<Box<Mark>>,
 }
 
 impl HistorySubscription {
     pub(super) fn new(follower: Arc<Follower>, cursor: Cursor) -> Self {
-        Self { id: follower.new_id(), follower, cursor }
+        Self { id: follower.new_id(), follower, cursor, trimmed: None }
+    }
+
+    /// Begins with a reset if the log has trimmed the next messages, even though this node still buffers them.
+    pub(super) fn skip_trimmed(&mut self) {
+        self.trimmed = self.follower.trimmed_after(self.cursor.mark()).map(Box::new);
     }
 
     /// Receives the next message or reset. Returns `None` once the scope has stopped or this node is
@@ -128,16 +136,25 @@ impl HistorySubscription {
     /// Returns another subscription, which begins after the newest message that this node knows of. It needs no read.
     #[cfg(feature = "websocket")]
     pub(crate) fn fork_at_end(&self) -> Self {
-        let end = self.follower.end().unwrap_or(self.cursor.mark());
-        Self::new(self.follower.clone(), self.cursor.fork(end))
+        let (end, channel_epoch) = self.follower.end();
+        Self::new(self.follower.clone(), self.cursor.fork(end.unwrap_or(self.cursor.mark()), channel_epoch))
+    }
+
+    /// Returns the [channel epoch](crate::cache::logs#terms) under which the offset of its position names that.
+    #[cfg(feature = "websocket")]
+    pub(crate) fn channel_epoch(&self) -> u64 {
+        self.cursor.channel_epoch()
     }
 
     /// Polls for the next event, without spending the task's budget.
     pub(crate) fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<Option<HistoryEvent>> {
-        let Self { follower, id, cursor } = self;
+        let Self { follower, id, cursor, trimmed } = self;
+        if let Some(mark) = trimmed.take() {
+            return Poll::Ready(Some(cursor.skip_to(*mark)));
+        }
         loop {
             let event = match follower.poll(*id, cursor.mark(), context.waker()) {
-                Next::Message(mark, content) => cursor.advance(mark, content),
+                Next::Message(mark, content, channel_epoch) => cursor.advance(mark, content, channel_epoch),
                 Next::Page(page) => {
                     let event = cursor.next_in(&page);
                     if event.is_none() {
@@ -160,7 +177,7 @@ impl HistorySubscription {
 #[cfg(feature = "centrifuge")]
 pub(crate) struct FirstPage {
     pub(crate) messages: Vec<super::HistoryMessage>,
-    /// The epoch of the next message if that is known, and otherwise the one in which the page ends.
+    /// The channel epoch of the next message if that is known, and otherwise the one in which the page ends.
     pub(crate) epoch: u64,
 }
 
@@ -168,25 +185,31 @@ pub(crate) struct FirstPage {
 #[cfg(feature = "centrifuge")]
 impl HistorySubscription {
     /// Makes sure that no message after the subscription's start is missing, and returns `true`. If one is, moves to the
-    /// end of the log. The start may have the epoch of any later message.
+    /// end of the log. The start has a channel epoch in place of its own; see [`History::recover`](super::History::recover).
     pub(super) async fn recover(&mut self) -> Result<bool, super::HistoryError> {
+        let claimed = self.cursor.mark();
+        if let Some(mark) = self.follower.locate(claimed) {
+            self.move_to(mark, Some(claimed.epoch));
+        }
         if self.continues().await? {
             return Ok(true);
         }
-        let extent = &self.follower.page_for(super::Start::Now).await?.extent;
-        if let Some(mark) = extent.locate(self.cursor.mark()).filter(|mark| *mark != self.cursor.mark()) {
-            self.move_to(mark);
+        let page = self.follower.page_for(super::Start::Now).await?;
+        if let Some(mark) = page.locate(claimed).filter(|mark| *mark != self.cursor.mark()) {
+            self.move_to(mark, page.channel_epoch);
             if self.continues().await? {
                 return Ok(true);
             }
         }
-        self.move_to(extent.end());
+        self.move_to(page.extent.end(), page.channel_epoch);
+        self.trimmed = None;
         Ok(false)
     }
 
-    fn move_to(&mut self, mark: super::Mark) {
+    fn move_to(&mut self, mark: Mark, channel_epoch: Option<u64>) {
         self.follower.forget(self.id);
-        self.cursor = self.cursor.fork(mark);
+        self.cursor = self.cursor.fork(mark, channel_epoch);
+        self.skip_trimmed();
     }
 
     /// Returns `false` if the next event is a reset. Waits for a read, but for no new message.
@@ -211,10 +234,10 @@ impl HistorySubscription {
                 is_taken
             });
             let Poll::Ready(Some(HistoryEvent::Message(message))) = polled else {
-                return FirstPage { messages, epoch: self.position().epoch() };
+                return FirstPage { messages, epoch: self.channel_epoch() };
             };
             if !is_taken {
-                return FirstPage { messages, epoch: message.position().epoch() };
+                return FirstPage { messages, epoch: message.channel_epoch };
             }
             messages.push(message);
         }
@@ -226,10 +249,10 @@ impl HistorySubscription {
         context: &mut Context<'_>,
         consumes: impl FnOnce(&HistoryEvent) -> bool,
     ) -> Poll<Option<HistoryEvent>> {
-        let before = self.cursor.clone();
+        let before = (self.cursor.clone(), self.trimmed.clone());
         let polled = self.poll_event(context);
         if matches!(&polled, Poll::Ready(Some(event)) if !consumes(event)) {
-            self.cursor = before;
+            (self.cursor, self.trimmed) = before;
         }
         polled
     }

@@ -1,5 +1,6 @@
 //! The task that merges the groups which both sides of a network split have written, so that no reader or
-//! publisher is needed for it.
+//! publisher is needed for it. The cache itself merges the logs that are not kept as records, and the task then only tells
+//! their followers.
 //!
 //! It searches the partitions that this node serves after each change of the cache's status, and then at
 //! growing intervals. The work is recorded in the cache alone, so the next primary finds what a crash leaves.
@@ -14,6 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::interval::GrowingInterval;
 use super::shared::Shared;
 use crate::cache::{PartitionId, Version};
+use crate::runtime::coop;
 use crate::types::VecMap;
 
 /// The shortest interval between two searches.
@@ -44,6 +46,10 @@ pub(super) async fn run(shared: Arc<Shared>) {
 
 /// Merges the groups of each partition in turn, and the partitions concurrently. Returns `false` if it found any.
 async fn sweep(shared: &Arc<Shared>, clean: &mut VecMap<PartitionId, Version>) -> bool {
+    for log in shared.cache.take_merged_logs() {
+        shared.announce_merge(&log, shared.driver.now() + shared.config.timeout).await;
+        coop::spend().await;
+    }
     let mut merges = JoinSet::new();
     for partition in PartitionId::all(shared.cache.config().partitions) {
         let Some((version, logs)) = shared.cache.forked_logs(partition, clean.get(&partition)) else {

@@ -67,6 +67,13 @@ impl Window {
         self.count_through(mark).is_some()
     }
 
+    /// Returns the last of the window's start and its messages that is not after `offset`.
+    pub(super) fn mark_through(&self, offset: u64) -> Option<Mark> {
+        let count = self.messages.partition_point(|message| message.mark.offset <= offset);
+        let mark = if count == 0 { self.start } else { self.messages.get(count - 1)?.mark };
+        (mark.offset <= offset).then_some(mark)
+    }
+
     /// Returns the mark that follows `mark`, and its message.
     pub(super) fn after(&self, mark: Mark) -> Option<(Mark, Option<Content>)> {
         let next = self.messages.get(self.count_through(mark)?)?;

@@ -120,7 +120,8 @@ async fn publish(
     let Some(key) = key else {
         return Ok(json!({ "position": history.publish(group, message).await?, "repeat": false }));
     };
-    let Published { position, is_repeat, .. } = history.publish_as(SENDER, group, &key, message).await?;
+    let Published { position, is_repeat, .. } =
+        history.publish_as(SENDER, group, &key, message).await?.published;
     Ok(json!({ "position": position, "repeat": is_repeat }))
 }
 

@@ -41,7 +41,7 @@ enum Name {
 
 impl Group {
     /// Returns the memory of a name that is not stored inline.
-    #[cfg(all(test, feature = "cache"))]
+    #[cfg(feature = "cache")]
     pub(crate) fn heap_bytes(&self) -> usize {
         match &self.0 {
             Name::Inline { .. } => 0,

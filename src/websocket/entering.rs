@@ -118,7 +118,7 @@ impl Entering {
         }
         if room.pauses {
             #[cfg(feature = "history")]
-            let epoch = self.follower.as_ref().map_or(0, |follower| follower.position().epoch());
+            let epoch = self.follower.as_ref().map_or(0, |follower| follower.subscription.channel_epoch());
             #[cfg(not(feature = "history"))]
             let epoch = 0;
             self.flow = Flow::Pausing { epoch };
@@ -139,6 +139,16 @@ impl Entering {
     #[cfg(feature = "history")]
     pub(super) fn position_in(&self, group: &[u8]) -> Option<Position> {
         self.follower.as_ref().filter(|_| self.group.as_bytes() == group).map(NewFollower::position)
+    }
+
+    /// Returns the offset at which the follower begins, with its channel epoch.
+    #[cfg(feature = "centrifuge")]
+    pub(super) fn start_in(&self, group: &Group) -> Option<crate::history::Mark> {
+        let subscription = &self.follower.as_ref().filter(|_| self.group == *group)?.subscription;
+        Some(crate::history::Mark {
+            epoch: subscription.channel_epoch(),
+            offset: subscription.position().offset(),
+        })
     }
 
     #[cfg(feature = "centrifuge")]

@@ -56,6 +56,12 @@ impl Entrance {
         self.rooms.iter().rev().find_map(|room| room.position_in(group.as_ref()))
     }
 
+    /// Like [`Entrance::position`], as an offset with its channel epoch.
+    #[cfg(feature = "centrifuge")]
+    pub(crate) fn start(&self, group: &crate::types::Group) -> Option<crate::history::Mark> {
+        self.rooms.iter().rev().find_map(|room| room.start_in(group))
+    }
+
     /// Lets the client in, and sends `greeting` ahead of the rooms' frames. It is for formats of your own.
     ///
     /// # Errors

@@ -218,9 +218,9 @@ fn is_follower(guards: &Guards, number: u64) -> bool {
     guards.following.as_ref().is_some_and(|own| own.number == number)
 }
 
-/// Returns the epoch of a message, or `None` for a reset.
+/// Returns the channel epoch of a message, or `None` for a reset.
 fn epoch_of(event: &HistoryEvent) -> Option<u64> {
-    matches!(event, HistoryEvent::Message(_)).then(|| event.position().epoch())
+    if let HistoryEvent::Message(message) = event { Some(message.channel_epoch) } else { None }
 }
 
 fn encode(encoder: &Encoder, group: &Group, event: &HistoryEvent) -> Encoding {

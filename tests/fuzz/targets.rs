@@ -35,6 +35,7 @@ targets! {
     #[cfg(feature = "history")] history_notice, 20_000, fuzz::history_notice;
     #[cfg(feature = "history")] history_query, 5_000, fuzz::history_query;
     #[cfg(feature = "history")] history_record, 20_000, fuzz::history_record;
+    #[cfg(feature = "history")] history_log, 40_000, fuzz::history_log;
     #[cfg(feature = "http-api")] http_batch, 20_000, fuzz::http_batch;
     #[cfg(feature = "http-api")] http_query, 10_000, fuzz::http_query;
     #[cfg(feature = "websocket")] websocket_frames, 20_000, fuzz::websocket_frames;

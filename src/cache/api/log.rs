@@ -1,25 +1,36 @@
 //! The calls on which message history is built.
 //!
-//! `legacy_log` describes the logs that they read and change.
+//! [`logs`](crate::cache::logs) describes what they read and change. For a history that keeps its logs as records,
+//! they convert the commands and the results; see `legacy_log`.
 
 use std::any::Any;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Cache;
 use crate::cache::driver::Answer;
-use crate::cache::legacy_log::{
-    Appended, Listing, LogCommand, LogResult, changed_logs, forked_logs, head_identity, is_forked,
-};
-use crate::cache::logs::Mark;
+use crate::cache::legacy_log::{self, FromRecords, LogCommand, forked_logs, head_identity, is_forked};
+use crate::cache::logs::{Appended, Command, Mark, Retention};
 use crate::cache::node::CacheNode;
-use crate::cache::operation::{Options, Outcome, ReadCommand, Reply, WriteCommand};
+use crate::cache::operation::{self, Options, Outcome, ReadCommand, Reply, WriteCommand, log};
 use crate::cache::{CacheError, PartitionId, Version};
+use crate::types::Group;
+
+/// The result of a command, or `None` if the log is kept as records and must be merged first.
+pub(crate) type LogResult<T> = Result<Option<T>, CacheError>;
+
+/// The progress of a listing of one partition's logs.
+#[derive(Debug)]
+pub(crate) enum Listing {
+    /// The next page begins after this name.
+    After(Option<Group>),
+    Records(legacy_log::Listing),
+    Finished,
+}
 
 impl Cache {
     /// Returns `true` if this node refuses the commands of some shard for lack of a majority.
@@ -28,18 +39,57 @@ impl Cache {
         self.hosted.inspect_all(|node| node.lacks_majority(now)).contains(&true)
     }
 
+    /// Sets the limits of the logs that this node serves.
+    pub(crate) fn set_retention(&self, retention: Retention) {
+        self.hosted.change_all(|node| node.set_retention(retention));
+    }
+
+    pub(crate) fn partition_of_log(&self, log: &Group) -> PartitionId {
+        log::partition_of(log, self.config())
+    }
+
+    fn has_own_storage(&self) -> bool {
+        self.config().logs.has_own_storage
+    }
+
+    /// Returns `command` in the form that the primary expects. Only a log in records needs the caller's `retention`.
+    fn log_command(&self, command: Command, retention: Retention) -> operation::Command {
+        if self.has_own_storage() {
+            WriteCommand::Log(Box::new(command)).into()
+        } else {
+            WriteCommand::LegacyLog(Box::new(LogCommand::of(command, retention))).into()
+        }
+    }
+
     /// Runs a command on a log, and decodes its result.
     ///
     /// After [`CacheError::Busy`] an append may have been applied, because a congested link drops the result.
-    pub(crate) async fn call_log<T: DeserializeOwned>(
+    pub(crate) async fn call_log<T: FromRecords>(
         &self,
-        command: &LogCommand,
+        command: &Command,
+        retention: Retention,
         deadline: Duration,
     ) -> LogResult<T> {
         let cache = self.until_deadline(deadline)?;
-        let partition = command.partition(self.config());
-        let write = WriteCommand::Log(Box::new(command.clone())).into();
-        self.log_result(cache.call_and_wait(partition, write).await?)
+        let partition = self.partition_of_log(&command.log);
+        self.log_result(
+            cache.call_and_wait(partition, self.log_command(command.clone(), retention)).await?,
+            command,
+        )
+    }
+
+    /// Runs one step of the merge of a log in records, for the writer of `command`. Returns `true` if it was the last.
+    pub(crate) async fn merge_log(
+        &self,
+        command: &Command,
+        retention: Retention,
+        deadline: Duration,
+    ) -> Result<bool, CacheError> {
+        let name = Bytes::copy_from_slice(command.log.as_bytes());
+        let step = LogCommand::new(name, command.writer, legacy_log::Action::Merge(retention));
+        let (cache, partition) = (self.until_deadline(deadline)?, self.partition_of_log(&command.log));
+        let reply = cache.call_and_wait(partition, WriteCommand::LegacyLog(Box::new(step)).into()).await?;
+        LogCommand::result(&reply.outcome).ok_or_else(|| self.unexpected_response())
     }
 
     /// Like [`Cache::call_log`] for an append, but with a callback, so that the caller needs no task. The first
@@ -47,30 +97,41 @@ impl Cache {
     /// cache is closed or has invalid options. The second is `true` if the append did not complete immediately.
     pub(crate) fn begin_append(
         &self,
-        command: LogCommand,
+        command: Command,
+        retention: Retention,
         deadline: Duration,
         then: impl FnOnce(Option<Answer>, bool) + Send + 'static,
     ) {
         let Ok(options) = self.check_open().and_then(|()| self.options()) else { return then(None, false) };
-        let partition = command.partition(self.config());
+        let partition = self.partition_of_log(&command.log);
         let options = Options { deadline, ..options };
-        let write = WriteCommand::Log(Box::new(command)).into();
+        let write = self.log_command(command, retention);
         self.hosted.stats.record_start(&write);
         let then = |answer, has_waited| then(Some(answer), has_waited);
         self.hosted.begin_then(&self.driver, partition, write, options, then);
     }
 
     /// Counts and decodes the answer to [`Cache::begin_append`].
-    pub(crate) fn end_append(&self, answer: Answer) -> LogResult<Appended> {
+    pub(crate) fn end_append(&self, answer: Answer, command: &Command) -> LogResult<Appended> {
         self.hosted.stats.record_result(&answer);
-        self.log_result(answer?)
+        self.log_result(answer?, command)
     }
 
-    /// Decodes the result of a log command from its reply. Returns `None` if the reply carries no result.
-    fn log_result<T: DeserializeOwned>(&self, reply: Reply) -> LogResult<T> {
-        match reply.outcome {
-            Outcome::Nothing => Ok(None),
-            outcome => LogCommand::result(&outcome).map(Some).ok_or_else(|| self.unexpected_response()),
+    /// Decodes the result of `command` from its reply. Returns `None` if the reply carries no result.
+    fn log_result<T: FromRecords>(&self, reply: Reply, command: &Command) -> LogResult<T> {
+        if reply.outcome == Outcome::Nothing {
+            return Ok(None);
+        }
+        let result = log::result(&reply.outcome).filter(T::is_sound);
+        let result = result.or_else(|| T::from_records(&reply.outcome, &command.action));
+        result.map(Some).ok_or_else(|| self.unexpected_response())
+    }
+
+    pub(crate) fn begin_listing(&self) -> Listing {
+        if self.has_own_storage() {
+            Listing::After(None)
+        } else {
+            Listing::Records(legacy_log::Listing::new())
         }
     }
 
@@ -81,24 +142,45 @@ impl Cache {
         partition: PartitionId,
         listing: &mut Listing,
         deadline: Duration,
-    ) -> Result<Option<Vec<Bytes>>, CacheError> {
-        let Some(page) = listing.next_page() else { return Ok(None) };
-        let reply = self.until_deadline(deadline)?.call(partition, ReadCommand::Page(Box::new(page))).await?;
-        match reply.outcome {
-            Outcome::Bindings(rows) if !rows.is_empty() => Ok(Some(listing.handle_page(rows))),
-            _ => Err(self.unexpected_response()),
+    ) -> Result<Option<Vec<Group>>, CacheError> {
+        match listing {
+            Listing::Finished => Ok(None),
+            Listing::After(after) => {
+                let reply =
+                    self.until_deadline(deadline)?.call(partition, ReadCommand::Logs(after.clone())).await?;
+                let (names, last): (_, Option<Group>) =
+                    log::result(&reply.outcome).ok_or_else(|| self.unexpected_response())?;
+                *listing = if last.is_some() { Listing::After(last) } else { Listing::Finished };
+                Ok(Some(names))
+            }
+            Listing::Records(listing) => {
+                let Some(page) = listing.next_page() else { return Ok(None) };
+                let reply =
+                    self.until_deadline(deadline)?.call(partition, ReadCommand::Page(Box::new(page))).await?;
+                match reply.outcome {
+                    Outcome::Bindings(rows) if !rows.is_empty() => {
+                        Ok(Some(listing.handle_page(rows).into_iter().map(Group::from).collect()))
+                    }
+                    _ => Err(self.unexpected_response()),
+                }
+            }
         }
     }
 
     /// Returns the payloads of `log` that this node stores as an owner.
     #[cfg(feature = "testing")]
-    pub(crate) fn stored_payloads(&self, log: &Bytes) -> Vec<Bytes> {
-        use crate::cache::legacy_log::stored_payloads;
-
-        let partition = self.hosted.config.partition_of(&crate::cache::Term::Bytes(log.clone()));
-        let stored =
-            self.hosted.inspect(partition, |node| Some(stored_payloads(node.owned_store(partition)?, log)));
+    pub(crate) fn stored_payloads(&self, log: &Group) -> Vec<Bytes> {
+        let stored = self.hosted.inspect(self.partition_of_log(log), |node| {
+            let store = node.owned_store(self.partition_of_log(log))?;
+            let in_records = || legacy_log::stored_payloads(store, &Bytes::copy_from_slice(log.as_bytes()));
+            Some(store.logs().map_or_else(in_records, |logs| logs.payloads(log)))
+        });
         stored.unwrap_or_default()
+    }
+
+    /// Returns the logs that this node has merged as primary since the last call, so that their followers can be told.
+    pub(crate) fn take_merged_logs(&self) -> Vec<Group> {
+        self.hosted.change_all(CacheNode::take_merged_logs).concat()
     }
 
     /// Returns the version of a partition's last write, and the names of its logs that have several heads and so need a
@@ -110,8 +192,11 @@ impl Cache {
         clean_at: Option<&Version>,
     ) -> Option<(Version, Vec<Bytes>)> {
         self.hosted.inspect_served(partition, |store| {
-            let version = store.applied().filter(|version| Some(*version) != clean_at)?.clone();
-            let forked = match changed_logs(store, clean_at) {
+            let version = store
+                .applied()
+                .filter(|version| Some(*version) != clean_at && store.logs().is_none())?
+                .clone();
+            let forked = match legacy_log::changed_logs(store, clean_at) {
                 Some(changed) => changed.into_iter().filter(|log| is_forked(store, log)).collect(),
                 None => forked_logs(store),
             };
@@ -130,7 +215,11 @@ impl Cache {
         self.check_partition(partition).ok()?;
         self.hosted.inspect_served(partition, |store| {
             let version = store.applied()?.clone();
-            Some((version, changed_logs(store, since)))
+            let has_logs = store.logs().is_some();
+            Some((
+                version,
+                if has_logs { store.changed_logs(since) } else { legacy_log::changed_logs(store, since) },
+            ))
         })
     }
 
@@ -156,8 +245,11 @@ impl Cache {
         self.check_partition(partition).ok()?;
         self.hosted.inspect(partition, |node| {
             let store = node.served_store(partition)?;
-            let differing =
-                logs.iter().enumerate().filter(|(_, (log, known))| head_identity(store, log) != Some(*known));
+            let planner = node.log_planner(partition, self.driver.now());
+            let differing = logs.iter().enumerate().filter(|(_, (log, known))| match &planner {
+                Some(planner) => !planner.check(&Group::from(&log[..]), *known),
+                None => head_identity(store, log) != Some(*known),
+            });
             Some(differing.map(|(index, _)| index).collect())
         })
     }

@@ -9,7 +9,7 @@ mod deletes;
 pub(crate) mod keyvalue;
 mod load;
 #[cfg(feature = "history")]
-mod log;
+pub(crate) mod log;
 mod options;
 mod puts;
 mod reads;

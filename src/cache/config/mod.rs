@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use super::error::CacheError;
 use super::kind::CacheKind;
-use super::legacy_log::MergeRules;
+use super::logs::LogOptions;
 use super::partition::PartitionId;
 use super::pattern::{PatternError, RecordPattern};
 use super::term::{Record, Term};
@@ -230,10 +230,9 @@ pub struct CacheConfig {
     /// Default: unset, which is not serialized.
     #[serde(deserialize_with = "input::optional_switch")]
     pub require_majority: Option<bool>,
-    /// The rules by which a history's logs in this cache are merged after a network split. Only tests change them, to
-    /// disable one rule and check that the fault is detected.
+    /// The options of the history that this cache stores, if it stores one.
     #[serde(skip)]
-    pub(crate) merge_rules: MergeRules,
+    pub(crate) logs: LogOptions,
     /// The node's `accept_replacements`, once the cache is open.
     #[serde(skip)]
     pub(crate) node_accepts_replacements: bool,
@@ -270,7 +269,7 @@ output::serialize_options! {
         require_majority,
     },
     unset: require_majority,
-    skip: merge_rules, node_accepts_replacements, is_timeout_set
+    skip: logs, node_accepts_replacements, is_timeout_set
 }
 
 impl Default for CacheConfig {
@@ -301,7 +300,7 @@ impl Default for CacheConfig {
             ttl: None,
             max_memory: None,
             require_majority: None,
-            merge_rules: MergeRules::all(),
+            logs: LogOptions::default(),
             node_accepts_replacements: false,
             is_timeout_set: IsSet(false),
         }
@@ -690,7 +689,7 @@ impl CacheConfig {
             ttl,
             max_memory,
             require_majority,
-            merge_rules: _,
+            logs: _,
             node_accepts_replacements: _,
             is_timeout_set: _,
         } = self;

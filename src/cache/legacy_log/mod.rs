@@ -8,8 +8,6 @@
 //! * After a network split, a log can have several heads. The *winner* is the one that the log continues from, and a
 //!   *merge* appends the messages of the *losers* to it. That leaves *copies* of a message under several marks, with
 //!   one provenance.
-//! * A head *covers* a mark if its log has or has had the messages up to it. It *absorbs* a mark outside its extent to
-//!   remember that, so that a merge skips those messages.
 //!
 //! All records of a log are in the partition of its name:
 //!
@@ -44,6 +42,7 @@
 
 mod append;
 mod archive;
+mod convert;
 mod edit;
 mod edit_reserve;
 pub(crate) mod empty_heads;
@@ -58,7 +57,6 @@ mod listing;
 mod merge;
 mod read;
 mod recovered;
-mod rules;
 
 use std::time::Duration;
 
@@ -71,7 +69,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::cache::config::CacheConfig;
 use crate::cache::error::CacheError;
 use crate::cache::kind::CacheKind;
-use crate::cache::logs::{BATCH_BYTES, BATCH_LEN, Edit, HeaderTable, Headers, Mark, Trailer, WRITER_TTL};
+use crate::cache::logs::{
+    BATCH_BYTES, BATCH_LEN, Edit, HeaderTable, Headers, Mark, MergeMutation, MergeRules, Retention, Tally,
+    Trailer, WRITER_TTL,
+};
 use crate::cache::operation::{Outcome, Plan, belongs, check_batch_len, split_into_entries};
 use crate::cache::partition::PartitionId;
 use crate::cache::store::{Store, Write};
@@ -82,6 +83,7 @@ use crate::cache::version::Version;
 use crate::types::VecMap;
 
 use append::Tail;
+pub(crate) use convert::FromRecords;
 pub(crate) use edit::Edits;
 pub(crate) use extent::Extent;
 use extent::Segment;
@@ -89,23 +91,12 @@ use head::Head;
 #[cfg(feature = "history")]
 pub(crate) use listing::Listing;
 pub(crate) use merge::{demote_heads, rescue};
-#[cfg(any(feature = "history", test))]
 pub(crate) use read::LogPage;
-#[cfg_attr(
-    not(all(feature = "testing", feature = "history")),
-    allow(unreachable_pub, reason = "exported by `testing`")
-)]
-pub use rules::MergeMutation;
-pub(crate) use rules::MergeRules;
 
 /// How long a log remembers its end after its last message has expired.
 pub(crate) const HEAD_TTL: Duration = Duration::from_secs(7 * 86_400);
 /// The number of earlier epochs whose heads the first append in an epoch deletes. A takeover takes two or three.
 const SUPERSEDED_EPOCHS: usize = 8;
-
-/// The result of a command, or `None` if the log must be merged first.
-#[cfg(feature = "history")]
-pub(crate) type LogResult<T> = Result<Option<T>, CacheError>;
 
 /// A command on one log. The only binding of its outcome is the result.
 ///
@@ -170,14 +161,6 @@ impl Action {
             Self::Read(_) | Self::ReadAtMost { .. } | Self::Merge(_) | Self::Edit(..) => None,
         }
     }
-
-    pub(crate) fn append_mut(&mut self) -> Option<&mut Append> {
-        match self {
-            Self::Append(append) => Some(append),
-            Self::AppendWithHeaders(both) => Some(&mut both.0),
-            Self::Read(_) | Self::ReadAtMost { .. } | Self::Merge(_) | Self::Edit(..) => None,
-        }
-    }
 }
 
 /// Appends messages, once however often it is executed. A writer has one append per log in flight.
@@ -190,14 +173,6 @@ pub(crate) struct Append {
     pub(crate) retention: Retention,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Retention {
-    pub(crate) max_messages: u64,
-    pub(crate) max_bytes: u64,
-    pub(crate) max_age: Duration,
-    pub(crate) key_ttl: Duration,
-}
-
 /// The result of an append.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Appended {
@@ -207,13 +182,6 @@ pub(crate) struct Appended {
     pub(crate) end: Mark,
     /// By index, the messages whose idempotency key was known, with the mark of the original.
     pub(crate) duplicates: VecMap<usize, Mark>,
-}
-
-/// The numbers of messages from the losing side of a split that a command has appended again, or has dropped.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tally {
-    pub(crate) reappended: u64,
-    pub(crate) lost: u64,
 }
 
 /// The value of a message's record.

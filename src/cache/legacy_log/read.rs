@@ -83,7 +83,8 @@ impl LogPage {
             }
         }
         let starts = query.counts.iter().map(|count| (*count, self.before_last(*count))).collect();
-        Page { extent, stamp: self.edits().map_or(0, |edits| edits.stamp), after, through, messages, starts }
+        let stamp = self.edits().map_or(0, |edits| edits.stamp);
+        Page { extent, stamp, after, through, messages, starts, channel_epoch: None }
     }
 
     /// Returns the offset before the last `count` messages, as far as the head lists the removed ones.

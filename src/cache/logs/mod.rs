@@ -9,24 +9,62 @@
 //! * A *writer* is a node that appends.
 //! * A message's *bytes* are its payload and its [headers](Headers::bytes).
 //! * An *edit* removes one message or clears the log. Its *stamp* is a number that identifies it.
+//! * A log's *ID* is a random number, which a clear replaces. A partition's *generation* is another, which a primary
+//!   replaces if another side of a split may be continuing the partition too.
+//! * A log's *channel epoch* is the hash of those two. Under one channel epoch, an offset names one message, which is
+//!   what the clients of Centrifugo's protocol rely on.
+//! * A log *covers* a mark if it has or has had the messages up to it. It *absorbs* a mark outside its extent to
+//!   remember that, so that a merge skips those messages.
+//!
+//! # Parts
+//! ```text
+//!  Command ──▶ Planner ──▶ Operation ──▶ Logs, on each replica
+//!                 ▲                        │
+//!                 └─────── Piece ◀─────────┘    a diverged replica's offer; a snapshot goes from Logs to Logs
+//! ```
 
+mod command;
 mod extent;
+#[cfg(all(feature = "testing", feature = "history"))]
+pub(crate) mod fuzz;
 mod headers;
 mod mark;
+mod message_id;
+mod operation;
+mod options;
 mod page;
-// No store holds it yet: the histories are still in `legacy_log`.
-#[cfg(test)]
+mod past;
+mod piece;
+mod planner;
+mod rules;
 mod storage;
+#[cfg(test)]
+mod tests;
+mod time;
 mod trailer;
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use command::{Action, Append, Appended, Channel, Command, Draft, Skip};
 pub(crate) use extent::{Extent, Segment};
 pub(crate) use headers::{HeaderTable, Headers};
 pub(crate) use mark::Mark;
+use message_id::MessageId;
+pub(crate) use operation::{Opening, Operation};
+pub(crate) use options::{LogOptions, Retention};
 pub(crate) use page::{Content, Page, Query};
+pub(crate) use piece::Piece;
+pub(crate) use planner::{Merge, Planner, Refusal, Tally};
+#[cfg_attr(
+    not(all(feature = "testing", feature = "history")),
+    allow(unreachable_pub, reason = "exported by `testing`")
+)]
+pub use rules::MergeMutation;
+pub(crate) use rules::MergeRules;
+pub(crate) use storage::{Level, Logs, Transfer, Victim, Victims};
+pub(crate) use time::Time;
 pub(crate) use trailer::Trailer;
 
 /// The most messages in a page or an append.

@@ -4,12 +4,13 @@
 //! how far it reaches. A reader tells a removed message from a trimmed one by the extent's `floor` alone.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::{Extent, Headers, Mark};
 use crate::types::{VecMap, VecSet};
 
 /// A message without its mark.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Content {
     pub(crate) payload: Bytes,
     pub(crate) headers: Headers,
@@ -28,7 +29,7 @@ impl Content {
 type Messages = [(u64, Content)];
 
 /// The request for a [`Page`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Query {
     /// The first offset to read, or [`Query::END`].
     pub(crate) from: u64,
@@ -49,7 +50,7 @@ impl Query {
 }
 
 /// All messages of a log in a range of offsets.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Page {
     pub(crate) extent: Extent,
     /// The stamp of the log's last edit, or 0.
@@ -62,12 +63,34 @@ pub(crate) struct Page {
     pub(crate) messages: Vec<(u64, Content)>,
     /// For each of the query's `counts`, the offset before that many last messages.
     pub(crate) starts: VecMap<u64, u64>,
+    /// The [channel epoch](super#terms), or `None` if the log is kept as records.
+    pub(crate) channel_epoch: Option<u64>,
 }
 
 impl Page {
+    /// Returns `true` if the fields agree with each other, which those from a peer need not.
+    pub(crate) fn is_sound(&self) -> bool {
+        let offsets = std::iter::once(self.after).chain(self.messages.iter().map(|(offset, _)| *offset));
+        self.extent.is_sound()
+            && offsets.clone().is_sorted_by(|earlier, later| earlier < later)
+            && [self.extent.floor, self.after, offsets.last().unwrap_or(0), self.through, self.extent.last]
+                .is_sorted()
+    }
+
     /// Returns the offset before the log's last `count` messages. The query must have had that number, unless it is 0.
     pub(crate) fn before_last(&self, count: u64) -> u64 {
         self.starts.get(&count).copied().unwrap_or(self.extent.last)
+    }
+
+    /// Returns the mark of the offset of `claimed`, whose epoch is a channel epoch. Returns `None` unless the log has
+    /// reached that offset under that epoch.
+    #[cfg(feature = "centrifuge")]
+    pub(crate) fn locate(&self, claimed: Mark) -> Option<Mark> {
+        if self.channel_epoch == Some(claimed.epoch) {
+            return (claimed.offset <= self.extent.last).then(|| self.extent.mark_at(claimed.offset));
+        }
+        // A log in records has the epochs of its segments in their place, and a client may have kept one.
+        self.extent.locate(claimed)
     }
 
     /// Returns the messages up to and including `offset`, and the later ones.

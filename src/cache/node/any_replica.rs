@@ -170,7 +170,8 @@ impl Replica {
     pub(super) fn is_pausing(&self, command: &Command, expected: Option<&Epoch>, ctx: Context<'_>) -> bool {
         match self {
             Replica::Plain(replica) => {
-                let needs_positions = matches!(command, Command::Write(WriteCommand::Log(_)));
+                let needs_positions =
+                    matches!(command, Command::Write(WriteCommand::LegacyLog(_) | WriteCommand::Log(_)));
                 replica.is_pausing(needs_positions, ctx)
                     || expected.is_some_and(|epoch| replica.would_succeed_in(epoch, ctx))
             }
@@ -246,6 +247,15 @@ impl Replica {
 
     /// Returns the replica unless it is `Strong`, which that of a history never is.
     pub(super) fn plain(&self) -> Option<&replica::Replica> {
+        match self {
+            Replica::Plain(replica) => Some(replica),
+            #[cfg(feature = "consensus")]
+            Replica::Strong(_) => None,
+        }
+    }
+
+    /// Like [`Self::plain`], for an input.
+    pub(super) fn plain_mut(&mut self) -> Option<&mut replica::Replica> {
         match self {
             Replica::Plain(replica) => Some(replica),
             #[cfg(feature = "consensus")]

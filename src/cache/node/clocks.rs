@@ -17,6 +17,7 @@
 //! * Without a recent bound, a message with a deadline is held for a round trip. Later messages to that peer
 //!   wait behind it, which keeps the lanes in order. The windows and limits on messages in flight bound the
 //!   queue, and the end of the link discards it.
+//! * The times in a history's logs are translated like the deadlines of records that live as long as a receipt.
 //! * The expiry of a forwarded write is translated likewise, but with a bound of any age: the write is only sent again
 //!   if it expires early.
 
@@ -27,9 +28,10 @@ use serde::{Deserialize, Serialize};
 
 use super::message::CacheMessage;
 use super::tagged::{Message, Output};
+use crate::cache::logs::WRITER_TTL;
 use crate::cache::operation::{Command, Operation, Outcome, Reply, WriteCommand, WriteOp};
 use crate::cache::replica::ReplicaMessage;
-use crate::cache::store::Entry;
+use crate::cache::store::{Entry, Write};
 use crate::cache::term::Record;
 use crate::runtime::timing::earliest;
 use crate::transport::Lane;
@@ -173,6 +175,35 @@ fn for_each_record(message: &mut Message, visit: &mut impl FnMut(&mut Record)) {
     }
 }
 
+/// Returns `true` if the message has operations on a history's logs, or pieces of them.
+#[inline]
+fn has_logs(message: &Message) -> bool {
+    let Message::Base(CacheMessage::Replica { message, .. }) = message else { return false };
+    match message {
+        ReplicaMessage::Append { entries, .. } => {
+            entries.iter().any(|(_, write)| matches!(write, Write::Log(_)))
+        }
+        other => matches!(other, ReplicaMessage::LogChunk { .. } | ReplicaMessage::LogOffer { .. }),
+    }
+}
+
+fn translate_logs(message: &mut Message, offset_us: i64) {
+    let Message::Base(CacheMessage::Replica { message, .. }) = message else { return };
+    match message {
+        ReplicaMessage::Append { entries, .. } => {
+            for (_, write) in entries {
+                if let Write::Log(operation) = write {
+                    operation.translate(offset_us);
+                }
+            }
+        }
+        ReplicaMessage::LogChunk { pieces, .. } | ReplicaMessage::LogOffer { pieces, .. } => {
+            pieces.iter_mut().for_each(|piece| piece.translate(offset_us));
+        }
+        _ => {}
+    }
+}
+
 impl Clocks {
     /// Returns the duration of the last exchange of readings with the peer, if there was one.
     pub(super) fn round_trip(&self, peer: &Peer) -> Option<Duration> {
@@ -193,7 +224,7 @@ impl Clocks {
     /// of `outputs` if it must wait for a clock reading.
     pub(super) fn adapt_last_message(&mut self, outputs: &mut VecDeque<Output>, now: Duration) {
         let Some(Output::Send { to, message, .. }) = outputs.back_mut() else { return };
-        let mut first_deadline = None;
+        let mut first_deadline = has_logs(message).then(|| now.saturating_add(WRITER_TTL));
         for_each_record(message, &mut |record| {
             first_deadline = earliest(first_deadline, record.deadline());
         });
@@ -205,6 +236,7 @@ impl Clocks {
         let translate = |message: &mut Message, offset: i64| {
             if has_deadline {
                 for_each_record(message, &mut |record| record.translate_for_wire(offset));
+                translate_logs(message, offset);
             }
             if let Message::Command(forward) = message {
                 forward.expires_us = forward.expires_us.map(|expires| expires.saturating_add(offset));

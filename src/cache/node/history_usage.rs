@@ -25,7 +25,7 @@ impl HistoryUsage {
         under_pressure: bool,
     ) -> Self {
         let excess = empty_heads::excess_bytes(replica.store(), order);
-        let counted = replica.ranked_heap_bytes() + order.reserve() + excess;
+        let counted = replica.ranked_heap_bytes() + order.reserve() + excess + replica.log_bytes();
         // Under pressure, the surplus has been freed, or will be once it is replicated.
         let surplus = if under_pressure { 0 } else { replica.heap_bytes().saturating_sub(counted) };
         Self { surplus, empty_heads: excess.saturating_sub(leaving), credit }

@@ -226,7 +226,7 @@ impl Loads {
             }
             // A touch with a short time to live is a delete too.
             WriteCommand::Touch(touch) => invalidate(touch.key.stable_hash()),
-            WriteCommand::Log(_) | WriteCommand::Fill(_) => {}
+            WriteCommand::LegacyLog(_) | WriteCommand::Log(_) | WriteCommand::Fill(_) => {}
         }
     }
 

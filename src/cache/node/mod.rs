@@ -97,6 +97,8 @@ mod first_epochs;
 mod foundings;
 mod history_usage;
 mod loads;
+mod log_memory;
+mod logs;
 mod membership;
 mod memory;
 pub(crate) mod message;
@@ -127,6 +129,7 @@ mod waivers;
 pub(crate) use effect::{CacheEffect, Shard};
 pub use effect::{PartitionStatus, Readiness};
 pub(crate) use loads::LOAD_LEASE;
+pub(crate) use log_memory::{KEY_REFUSAL, LogUsage};
 pub(crate) use message::CacheMessage;
 #[cfg(test)]
 pub(crate) use message::ForwardOptions;
@@ -140,6 +143,7 @@ use any_replica::Replica;
 use calls::Calls;
 use commands::ForwardCommand;
 use expiry::Expiry;
+use log_memory::LogMemory;
 use memory::Memory;
 use peers::{Hello, PeerUpdate};
 use quorum::ReadResponse;
@@ -161,6 +165,7 @@ pub(crate) struct CacheNode {
     server: Server,
     expiry: Expiry,
     memory: Memory,
+    log_memory: LogMemory,
     uses: UseReports,
     closed: bool,
 }
@@ -191,6 +196,7 @@ impl CacheNode {
             server: Server::default(),
             expiry: Expiry::default(),
             memory: Memory::default(),
+            log_memory: LogMemory::default(),
             uses: UseReports::default(),
             closed: false,
         }
@@ -492,6 +498,12 @@ impl CacheNode {
                 self.memory.handle_trim(from, &request, now, &mut self.shared);
                 self.run_to_quiescence(now);
             }
+            Message::LogRequest(request) => {
+                if self.shared.peers().takes_part(from) {
+                    self.log_memory.handle_request(request, now, &mut self.shared);
+                    self.run_to_quiescence(now);
+                }
+            }
             Message::Uses(report) => self.uses.handle_report(from, &report, now, &mut self.shared),
             Message::Command(forward) => {
                 if *from != self.shared.settings.me {
@@ -647,6 +659,7 @@ impl CacheNode {
         self.refresh_if_stale(now);
         self.expiry.handle_timeout(now);
         self.memory.handle_timeout(now, &mut self.shared, &mut self.uses);
+        self.log_memory.handle_timeout(now, &mut self.shared);
         self.uses.handle_timeout(now, &mut self.shared);
         self.strong(now).handle_timeout();
         if self.shared.membership.handle_timeout(now) {
@@ -764,7 +777,9 @@ impl CacheNode {
         }
         let shared = &mut self.shared;
         shared.lease.reset();
-        shared.replicas.place_on_ring(shared.membership.participants());
+        if shared.replicas.place_on_ring(shared.membership.participants()) {
+            self.log_memory.handle_ring_change(now, shared);
+        }
         shared.notify_replicas(now);
         self.calls.lose_departed_peers(now, shared);
         self.server.expire_reply_caches(now);
@@ -890,6 +905,7 @@ impl CacheNode {
             self.shared.replicas.get(index).and_then(|replica| replica.store().next_deadline());
         self.expiry.schedule(next_deadline);
         self.memory.account(index, now, &mut self.shared, &mut self.uses);
+        self.log_memory.account(index, now, &self.shared);
         self.shared.replicas.set_alarm(index);
         self.server.resume(index, now, &mut self.shared);
     }
@@ -1072,6 +1088,7 @@ impl CacheNode {
         self.calls.fail_all(shared);
         self.server = Server::default();
         self.memory = Memory::default();
+        self.log_memory = LogMemory::default();
         shared.replicas.close();
         shared.outbox.forget_all_clocks();
         shared.outbox.push(CacheEffect::Changed);
@@ -1092,6 +1109,7 @@ impl CacheNode {
         next = earliest(next, self.server.poll_timeout());
         next = earliest(next, self.expiry.poll_timeout());
         next = earliest(next, self.memory.poll_timeout());
+        next = earliest(next, self.log_memory.poll_timeout());
         earliest(next, self.uses.poll_timeout())
     }
 

@@ -35,12 +35,13 @@ impl Placement {
         &self.wanted
     }
 
-    pub(super) fn handle_participants(&mut self, participants: &Participants) {
+    /// Returns `true` if the ring has changed.
+    pub(super) fn handle_participants(&mut self, participants: &Participants) -> bool {
         // Of two incarnations of one node, the later one stays.
         let on_ring: VecMap<&NodeId, &Peer> =
             participants.on_ring().into_iter().map(|peer| (&peer.node, peer)).collect();
         if self.nodes.keys().eq(on_ring.values().copied()) && self.zones == participants.zones {
-            return;
+            return false;
         }
         self.zones.clone_from(&participants.zones);
         self.nodes.retain(|peer, _| on_ring.get(&peer.node) == Some(&peer));
@@ -54,5 +55,6 @@ impl Placement {
             let in_ring_order = by_distance.into_iter().map(|(_, peer)| peer).collect();
             *wanted = self.zones.spread(in_ring_order, self.replicas);
         }
+        true
     }
 }

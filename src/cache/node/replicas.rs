@@ -280,9 +280,9 @@ impl Replicas {
         self.set_alarm(index);
     }
 
-    /// Recomputes the wanted owners.
-    pub(super) fn place_on_ring(&mut self, participants: &Participants) {
-        self.placement.handle_participants(participants);
+    /// Recomputes the wanted owners. Returns `true` if the ring has changed.
+    pub(super) fn place_on_ring(&mut self, participants: &Participants) -> bool {
+        self.placement.handle_participants(participants)
     }
 
     /// Drops all replicas and their timers.

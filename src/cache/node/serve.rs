@@ -258,7 +258,11 @@ impl Server {
         let id = shared.next_id();
         let writer = Writer { ticket: id, mode: options.write_mode, deadline, call };
         // Executing the read of a log again is safe, and its result would take memory from the messages.
-        let retains_result = !matches!(&op, WriteCommand::Log(command) if command.is_read());
+        let retains_result = match &op {
+            WriteCommand::LegacyLog(command) => !command.is_read(),
+            WriteCommand::Log(command) => !command.is_read(),
+            _ => true,
+        };
         let begun = shared.with_replica(index, now, |replica, context| replica.write(op, writer, context))?;
         // Keep the result beyond the origin's deadline, which is later than ours by the reserve for the
         // response.

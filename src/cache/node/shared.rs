@@ -268,7 +268,9 @@ impl Shared {
         now: Duration,
     ) -> Result<(), CacheError> {
         self.fence_loads(self.replicas.partition_at(index), write);
-        let WriteCommand::Log(log) = write else { return Ok(()) };
+        if !matches!(write, WriteCommand::LegacyLog(_) | WriteCommand::Log(_)) {
+            return Ok(());
+        }
         let Some(replica) = self.replicas.get(index) else { return Ok(()) };
         let participants = self.participants();
         // A returning owner is first unknown, then unreachable, then asked for its position, and then merged.
@@ -278,15 +280,20 @@ impl Shared {
         if !has_streams || replica.awaits_position() || replica.is_merging() {
             return Err(CacheError::NotActive { partition: self.replicas.partition_at(index) });
         }
+        let is_minority = participants.side.shortfall_in_cache.is_some();
+        let is_half = |shortfall: Shortfall| 2 * shortfall.present == participants.side.voters.len();
+        let stands_alone =
+            !self.membership.is_any_absent() || participants.side.shortfall_in_cache.is_some_and(is_half);
+        if let WriteCommand::Log(command) = write {
+            command.may_be_outdated = is_minority && !stands_alone;
+        }
+        let WriteCommand::LegacyLog(log) = write else { return Ok(()) };
         log.serving = replica.serving().cloned();
         if let Some(serving) = &log.serving {
             log.first_epoch = self.first_epochs.of(&log.log, serving, now);
         }
-        let is_minority = participants.side.shortfall_in_cache.is_some();
         log.in_minority = if is_minority { Some(self.replicas.partition_at(index)) } else { None };
-        let is_half = |shortfall: Shortfall| 2 * shortfall.present == participants.side.voters.len();
-        log.stands_alone =
-            !self.membership.is_any_absent() || participants.side.shortfall_in_cache.is_some_and(is_half);
+        log.stands_alone = stands_alone;
         log.nodes = if self.settings.config.expected_nodes.is_some() || self.settings.config.needs_majority()
         {
             // Only one side commits, and it has the later epoch.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::cache::config::WriteMode;
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Config, OwnerState, Participants, Zones};
-use crate::cache::store::Store;
+use crate::cache::store::{OVERHEAD, Store};
 use crate::majority::Shortfall;
 use crate::types::{Peer, VecSet};
 
@@ -55,7 +55,7 @@ impl CacheNode {
             primary: known.map(|known| known.epoch.primary.clone()),
             owners: known.map(|known| known.owners.clone()).unwrap_or_default(),
             wanted: self.shared.replicas.wanted(partition).to_vec(),
-            records: held.map_or(0, Store::len),
+            records: held.map_or(0, Store::item_count),
             bytes: held.map_or(0, Store::bytes),
             lag: behind.as_ref().map(|behind| behind.iter().map(|(_, writes)| *writes).max().unwrap_or(0)),
             behind: behind.into_iter().flatten().map(|(peer, _)| peer).collect(),
@@ -421,7 +421,7 @@ impl CacheNode {
 
     /// Returns the number of keys that this shard's primaries have evicted.
     pub(crate) fn evictions(&self) -> u64 {
-        self.memory.evicted()
+        self.memory.evicted() + self.log_memory.evicted()
     }
 
     /// Returns the number of records that have expired in this shard's replicas.
@@ -463,7 +463,10 @@ impl CacheNode {
     /// Checks the invariants in debug builds, if the shard is small enough to do so after every input.
     #[inline]
     pub(super) fn debug_check(&self) {
-        let entries = |replica: &Replica| replica.store().len() + replica.store().tombstones();
+        let entries = |replica: &Replica| {
+            let store = replica.store();
+            store.len() + store.tombstones() + store.log_bytes() / OVERHEAD
+        };
         let replicas = &self.shared.replicas;
         if cfg!(debug_assertions) && replicas.len() <= 32 && replicas.iter().map(entries).sum::<u64>() <= 64 {
             let checked = self.check_invariants();

@@ -11,6 +11,7 @@ use super::codec::{self, CodecError, compact};
 use super::commands::ForwardCommand;
 use super::effect::CacheEffect;
 use super::foundings::Founding;
+use super::log_memory::LogRequest;
 use super::memory::{Evict, Shrink, Trim};
 use super::message::CacheMessage;
 #[cfg(feature = "consensus")]
@@ -73,6 +74,7 @@ pub(crate) enum Message {
     Clock(ClockMessage),
     ConfigDigest(ConfigDigest),
     Evict(Evict),
+    LogRequest(LogRequest),
     Shrink(Shrink),
     Trim(Trim),
     Uses(Uses),
@@ -98,6 +100,7 @@ impl Message {
             Message::CallResults(results) => codec::write_tagged(CALL_RESULTS, results, out),
             Message::Clock(clock) => codec::write_tagged(ClockMessage::TAG, clock, out),
             Message::Evict(request) => codec::write_tagged(Evict::TAG, request, out),
+            Message::LogRequest(request) => codec::write_tagged(LogRequest::TAG, request, out),
             Message::ConfigDigest(digest) => codec::write_tagged(ConfigDigest::TAG, digest, out),
             Message::Shrink(request) => codec::write_tagged(Shrink::TAG, request, out),
             Message::Trim(request) => codec::write_tagged(Trim::TAG, request, out),
@@ -130,6 +133,9 @@ impl Message {
                 codec::read(rest).map(|(body, rest)| (Message::Founding(body), rest))
             }
             Some((&Evict::TAG, rest)) => codec::read(rest).map(|(body, rest)| (Message::Evict(body), rest)),
+            Some((&LogRequest::TAG, rest)) => {
+                codec::read(rest).map(|(body, rest)| (Message::LogRequest(body), rest))
+            }
             Some((&Shrink::TAG, rest)) => codec::read(rest).map(|(body, rest)| (Message::Shrink(body), rest)),
             Some((&Trim::TAG, rest)) => codec::read(rest).map(|(body, rest)| (Message::Trim(body), rest)),
             Some((&ConfigDigest::TAG, rest)) => {
@@ -182,6 +188,7 @@ impl Message {
             | Message::Clock(_)
             | Message::ConfigDigest(_)
             | Message::Evict(_)
+            | Message::LogRequest(_)
             | Message::Purged(_)
             | Message::Shrink(_)
             | Message::Trim(_) => 0,
@@ -203,11 +210,17 @@ impl Message {
     /// Returns `true` for the messages about participants and owners, which hold no records.
     #[inline]
     pub(super) fn concerns_membership(&self) -> bool {
-        use ReplicaMessage::{Ack, Append, Offer, SnapshotChunk};
+        use ReplicaMessage::{Ack, Append, LogChunk, LogOffer, Offer, SnapshotChunk};
         match self {
-            Message::Base(CacheMessage::Replica { message, .. }) => {
-                !matches!(message, Append { .. } | Ack { .. } | SnapshotChunk { .. } | Offer { .. })
-            }
+            Message::Base(CacheMessage::Replica { message, .. }) => !matches!(
+                message,
+                Append { .. }
+                    | Ack { .. }
+                    | SnapshotChunk { .. }
+                    | Offer { .. }
+                    | LogChunk { .. }
+                    | LogOffer { .. }
+            ),
             Message::Base(CacheMessage::Hello { .. }) | Message::Clock(_) => true,
             Message::Ballot(_) | Message::Briefing(_) | Message::Founding(_) => true,
             _ => false,

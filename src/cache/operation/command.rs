@@ -18,14 +18,16 @@ use super::load::{Fill, LeaseAction, LeaseRequest};
 use super::page::Page;
 use super::scope::{self, Key};
 use super::touch::Touch;
-use super::{Operation, Outcome, ReadOp, WriteOp, belongs, check_batch_len, check_capacity};
+use super::{Operation, Outcome, ReadOp, WriteOp, belongs, check_batch_len, check_capacity, log};
 use crate::cache::config::CacheConfig;
 use crate::cache::error::CacheError;
-use crate::cache::legacy_log::{Action, LogCommand, Tally};
+use crate::cache::legacy_log::{Action, LogCommand};
+use crate::cache::logs::{self, Tally};
 use crate::cache::partition::PartitionId;
 use crate::cache::pattern::RecordPattern;
 use crate::cache::store::{OVERHEAD, Store, Write};
 use crate::cache::term::{EncodedTerm, Record, Term};
+use crate::types::Group;
 
 /// The estimated wire size of a command's numbers and tags, in bytes.
 const FIXED_LEN: usize = 64;
@@ -53,6 +55,8 @@ pub(crate) enum ReadCommand {
     Release(Retired),
     /// Acquires, renews or releases the lease under which one caller of `get_or_load` loads a key.
     Lease(Box<LeaseRequest>),
+    /// Lists a history's logs after the one with this name.
+    Logs(Option<Group>),
     /// [`ReadOp::Get`] with a valid key, and sent as that operation. Having no encoding of its own, this
     /// variant must stay last.
     #[serde(skip)]
@@ -73,10 +77,12 @@ pub(crate) enum WriteCommand {
     Increment(Box<Increment>),
     /// Changes the time to live of a key's records.
     Touch(Box<Touch>),
-    /// Reads, appends to, edits or merges the message log of one group of a history.
-    Log(Box<LogCommand>),
+    /// Like [`WriteCommand::Log`], for a log that is kept as records. It also merges one.
+    LegacyLog(Box<LogCommand>),
     /// Stores the record that `get_or_load` has loaded.
     Fill(Box<Fill>),
+    /// Reads, appends to or edits the log of one group of a history.
+    Log(Box<logs::Command>),
 }
 
 /// The effect of a write on the current contents of a partition.
@@ -143,7 +149,7 @@ impl Command {
             Command::Read(ReadCommand::Acquire(retired) | ReadCommand::Release(retired)) => match *retired {},
             Command::Read(ReadCommand::Get(key)) => key.check(config, partition),
             Command::Read(ReadCommand::Lease(request)) => request.key.check(config, partition),
-            Command::Read(ReadCommand::Count(None)) => Ok(()),
+            Command::Read(ReadCommand::Count(None) | ReadCommand::Logs(_)) => Ok(()),
             Command::Read(ReadCommand::Count(Some(pattern))) => Ok(config.check_pattern(pattern)?),
             Command::Read(ReadCommand::Page(page)) => Ok(config.check_pattern(&page.pattern)?),
             Command::Write(WriteCommand::Basic(write)) => write.check(config, partition),
@@ -154,7 +160,8 @@ impl Command {
             Command::Write(WriteCommand::CompareAndSet(swap)) => swap.check(config, partition),
             Command::Write(WriteCommand::Increment(increment)) => increment.check(config, partition),
             Command::Write(WriteCommand::Touch(touch)) => touch.check(config, partition),
-            Command::Write(WriteCommand::Log(log)) => log.check(config, partition),
+            Command::Write(WriteCommand::LegacyLog(log)) => log.check(config, partition),
+            Command::Write(WriteCommand::Log(command)) => log::check(command, config, partition),
             Command::Write(WriteCommand::Fill(fill)) => fill.swap.check(config, partition),
         }
     }
@@ -167,13 +174,25 @@ impl Command {
     pub(crate) fn is_idempotent(&self, config: &CacheConfig) -> bool {
         match self {
             Command::Read(_)
-            | Command::Write(WriteCommand::Delete(_) | WriteCommand::Touch(_) | WriteCommand::Log(_)) => true,
+            | Command::Write(
+                WriteCommand::Delete(_)
+                | WriteCommand::Touch(_)
+                | WriteCommand::LegacyLog(_)
+                | WriteCommand::Log(_),
+            ) => true,
             // A repeated fill changes nothing: the same primary finds the record, and another primary rejects the
             // fence, the token that was issued with the lease to load the key.
             Command::Write(WriteCommand::Fill(fill)) => fill.fence.is_some(),
             Command::Write(WriteCommand::Basic(write)) => write.is_idempotent(config),
             // A repeated comparison would fail against its own result, and report that nothing changed.
             Command::Write(WriteCommand::CompareAndSet(_) | WriteCommand::Increment(_)) => false,
+        }
+    }
+
+    /// Tells the command that some primary may have executed an earlier attempt.
+    pub(crate) fn mark_repeated(&mut self) {
+        if let Command::Write(WriteCommand::Log(command)) = self {
+            command.mark_repeated();
         }
     }
 
@@ -187,6 +206,7 @@ impl Command {
             Command::Read(ReadCommand::Lease(request)) => request.key.wire_len(),
             Command::Read(ReadCommand::Count(pattern)) => pattern.as_ref().map_or(0, RecordPattern::wire_len),
             Command::Read(ReadCommand::Page(page)) => page.wire_len(),
+            Command::Read(ReadCommand::Logs(after)) => after.as_ref().map_or(0, |name| name.as_bytes().len()),
             Command::Write(write) => write.wire_len(),
         }
     }
@@ -214,6 +234,7 @@ impl ReadCommand {
             }
             ReadCommand::Page(page) => return page.read(store, config),
             ReadCommand::Lease(_) => Outcome::Nothing,
+            ReadCommand::Logs(after) => log::list(store, after.as_ref()),
         })
     }
 }
@@ -232,7 +253,8 @@ impl WriteCommand {
             WriteCommand::CompareAndSet(swap) => Ok(swap.plan(store, config, now)),
             WriteCommand::Increment(increment) => increment.plan(store, config, now),
             WriteCommand::Touch(touch) => Ok(touch.plan(store, config, now)),
-            WriteCommand::Log(log) => log.plan(store, config.merge_rules, now),
+            WriteCommand::LegacyLog(log) => log.plan(store, config.logs.rules, now),
+            WriteCommand::Log(command) => log::plan(command, store, config, now),
             WriteCommand::Fill(fill) => Ok(fill.plan(store, config, now)),
         }
     }
@@ -245,6 +267,7 @@ impl WriteCommand {
             | WriteCommand::CompareAndSet(_)
             | WriteCommand::Increment(_)
             | WriteCommand::Touch(_)
+            | WriteCommand::LegacyLog(_)
             | WriteCommand::Log(_)
             | WriteCommand::Fill(_) => true,
         }
@@ -256,7 +279,8 @@ impl WriteCommand {
         match self {
             WriteCommand::Basic(write) => matches!(write, WriteOp::Put(_)),
             WriteCommand::Delete(_) | WriteCommand::Fill(_) => false,
-            WriteCommand::Log(command) => match command.action {
+            WriteCommand::Log(command) => !command.is_read(),
+            WriteCommand::LegacyLog(command) => match command.action {
                 Action::Read(_) | Action::ReadAtMost { .. } | Action::Merge(_) => false,
                 Action::Append(_) | Action::AppendWithHeaders(_) | Action::Edit(..) => true,
             },
@@ -270,7 +294,7 @@ impl WriteCommand {
             WriteCommand::Basic(WriteOp::Put(records)) => records,
             WriteCommand::Basic(_) | WriteCommand::Delete(_) | WriteCommand::Touch(_) => &[],
             // A history's message log is limited by its retention and by eviction, not by the partition's capacity.
-            WriteCommand::Log(_) => &[],
+            WriteCommand::LegacyLog(_) | WriteCommand::Log(_) => &[],
             WriteCommand::CompareAndSet(swap) => swap.new.as_slice(),
             WriteCommand::Fill(fill) => fill.swap.new.as_slice(),
             WriteCommand::Increment(increment) => std::slice::from_ref(&increment.initial),
@@ -322,7 +346,8 @@ impl WriteCommand {
             WriteCommand::Fill(fill) => FIXED_LEN + fill.swap.payload_len(),
             WriteCommand::Increment(increment) => FIXED_LEN + increment.initial.encoded_len(),
             WriteCommand::Touch(touch) => FIXED_LEN + touch.key.wire_len(),
-            WriteCommand::Log(log) => FIXED_LEN + log.wire_len(),
+            WriteCommand::LegacyLog(log) => FIXED_LEN + log.wire_len(),
+            WriteCommand::Log(command) => FIXED_LEN + command.wire_len(),
         }
     }
 }

@@ -22,6 +22,7 @@ use super::version::Version;
 mod atomic;
 mod command;
 mod load;
+pub(crate) mod log;
 mod page;
 pub(crate) mod scope;
 mod touch;

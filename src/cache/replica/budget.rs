@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::Context;
 use super::log::entry_len;
+use crate::cache::logs::{Piece, Time, Transfer};
 use crate::cache::store::{Cursor, Entry, Store};
 use crate::runtime::sync::Mutex;
 
@@ -91,20 +92,34 @@ impl PacedSnapshot {
         if self.finished {
             return None;
         }
-        let rate = ctx.config.transfer_rate;
-        let slot = self.slot.take().unwrap_or_else(|| {
-            let store_bytes = usize::try_from(store.bytes()).unwrap_or(usize::MAX);
-            ctx.budget.reserve(ctx.now, store_bytes.min(ctx.config.chunk_bytes), rate)
-        });
-        if slot.at > ctx.now {
-            self.slot = Some(slot);
-            return None;
-        }
+        let slot = self.take_due_slot(store, ctx)?;
         let chunk = store.chunk(self.cursor.as_ref(), ctx.config.chunk_bytes);
-        slot.spend(chunk.entries.iter().map(entry_len).sum(), rate);
+        slot.spend(chunk.entries.iter().map(entry_len).sum(), ctx.config.transfer_rate);
         self.finished = chunk.next.is_none();
         self.cursor = chunk.next;
         Some(chunk.entries)
+    }
+
+    /// Like [`Self::next_chunk`], for the store's logs.
+    pub(super) fn next_pieces(
+        &mut self,
+        logs: &mut Transfer,
+        store: &Store,
+        ctx: Context<'_>,
+    ) -> Option<Vec<Piece>> {
+        let slot = self.take_due_slot(store, ctx)?;
+        let pieces = logs.next_chunk(store.logs()?, ctx.config.chunk_bytes, Time::at(ctx.now));
+        slot.spend(pieces.iter().map(Piece::wire_len).sum(), ctx.config.transfer_rate);
+        Some(pieces)
+    }
+
+    /// Reserves the time for the next chunk, unless it has a reservation. Returns that once it is due.
+    fn take_due_slot(&mut self, store: &Store, ctx: Context<'_>) -> Option<Slot> {
+        self.slot.get_or_insert_with(|| {
+            let store_bytes = usize::try_from(store.bytes()).unwrap_or(usize::MAX);
+            ctx.budget.reserve(ctx.now, store_bytes.min(ctx.config.chunk_bytes), ctx.config.transfer_rate)
+        });
+        self.slot.take_if(|slot| slot.at <= ctx.now)
     }
 }
 

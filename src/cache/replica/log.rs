@@ -54,6 +54,7 @@ pub(crate) fn write_len(write: &Write) -> usize {
             Write::DeleteRecords(records) => records.iter().map(|record| record.encoded_len()).sum(),
             Write::Merge(entries) => entries.iter().map(entry_len).sum(),
             Write::DeleteAll | Write::Nothing => 0,
+            Write::Log(operation) => operation.size(),
         }
 }
 

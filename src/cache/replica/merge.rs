@@ -24,7 +24,8 @@
 //! * If the primary has purged tombstones that the replica missed, it checks the offered records against the keys that
 //!   it remembers. If those were too many, it adopts no record that it may have deleted ([`CacheEvent::Discarded`]),
 //!   unless the two histories [began apart](began_apart).
-//! * The logs of a younger cluster rank below the primary's, like those of a minority.
+//! * A history's logs go first, and have a [merge](Merge) of their own. Those in the records of a younger cluster rank
+//!   below the primary's, like those of a minority.
 //! * The records that either side has loaded since the divergence are deleted.
 //! * A counter that the primary's side has restarted in an empty partition is added to the offered record.
 //! * The primary purges no tombstones while a merge is in progress.
@@ -39,6 +40,7 @@ use super::{CacheEvent, Context, Mutation, Overtaking, Replica, Role};
 use crate::cache::error::CacheError;
 use crate::cache::kind::CacheKind;
 use crate::cache::legacy_log;
+use crate::cache::logs::{Merge, Piece, Tally, Time, Transfer};
 use crate::cache::operation::WriteOp;
 use crate::cache::store::{Cursor, Entry, Loser, Purges, SnapshotHeader, Store, Write};
 use crate::cache::term::{Record, Term};
@@ -62,6 +64,7 @@ pub(super) struct IncomingMerge {
     /// The number of the next chunk.
     next_chunk_number: u64,
     pending: Option<UncommittedChunk>,
+    logs: Option<Box<Merge>>,
 }
 
 /// An offered chunk that has been merged, and awaits its commit.
@@ -75,7 +78,11 @@ struct UncommittedChunk {
 
 impl IncomingMerge {
     pub(super) fn new(header: SnapshotHeader) -> Self {
-        Self { header, is_requested: false, common: None, next_chunk_number: 0, pending: None }
+        Self { header, is_requested: false, common: None, next_chunk_number: 0, pending: None, logs: None }
+    }
+
+    fn expects(&self, number: u64) -> bool {
+        self.is_requested && self.pending.is_none() && self.next_chunk_number == number
     }
 }
 
@@ -86,6 +93,8 @@ pub(super) struct OutgoingOffer {
     pub(super) epoch: Epoch,
     lineage: Lineage,
     end: Option<Version>,
+    /// Set while logs remain to be offered.
+    logs: Option<Transfer>,
     cursor: Option<Cursor>,
     number: u64,
     last: bool,
@@ -214,10 +223,10 @@ impl Replica {
         if leading.config.epoch != *epoch || !leading.effective {
             return;
         }
-        let Some(merging) = leading.merges.get_mut(from) else { return };
-        if !merging.is_requested || merging.pending.is_some() || merging.next_chunk_number != offered.number {
+        let Some(merging) = leading.merges.get_mut(from).filter(|merging| merging.expects(offered.number))
+        else {
             return;
-        }
+        };
         self.store.unload(&mut offered.entries);
         let met_at = ctx.members.side.overtaking.target;
         let predates_meeting =
@@ -267,12 +276,54 @@ impl Replica {
         if changes_store && self.append(write, ctx).is_err() {
             return;
         }
-        let end = self.end().map_or(0, |end| end.seq);
-        if let Role::Leading(leading) = &mut self.role
-            && let Some(merging) = leading.merges.get_mut(from)
-        {
-            merging.pending = Some(UncommittedChunk { seq: end, last: offered.last });
+        self.await_commit(from, offered.last);
+    }
+
+    /// Like [`Self::on_offer`], for a chunk of the logs.
+    pub(super) fn on_log_offer(
+        &mut self,
+        from: &Peer,
+        epoch: &Epoch,
+        number: u64,
+        pieces: Vec<Piece>,
+        ctx: Context<'_>,
+    ) {
+        let Role::Leading(leading) = &mut self.role else { return };
+        if leading.config.epoch != *epoch || !leading.effective || !ctx.config.logs.has_own_storage {
+            return;
         }
+        let Some(merging) = leading.merges.get_mut(from).filter(|merging| merging.expects(number)) else {
+            return;
+        };
+        let mut merge = merging.logs.take().unwrap_or_default();
+        let is_merged = self.open_logs(ctx).is_ok()
+            && pieces.into_iter().all(|piece| self.merge_piece(&mut merge, piece, ctx).is_ok());
+        if is_merged && let Some(merging) = self.await_commit(from, false) {
+            merging.logs = Some(merge);
+        }
+    }
+
+    fn merge_piece(&mut self, merge: &mut Merge, piece: Piece, ctx: Context<'_>) -> Result<(), CacheError> {
+        merge.handle_piece(piece);
+        while let Some(planner) = self.store.log_planner(ctx.config, ctx.now)
+            && let Some(operation) = merge.poll_operation(&planner)
+        {
+            self.log_state.note_merged(&operation);
+            self.append(Write::Log(Box::new(operation)), ctx)?;
+        }
+        if let Some((group, Tally { reappended, lost })) = merge.take_tally() {
+            self.emit(CacheEvent::LogMerged { group, reappended, lost });
+        }
+        Ok(())
+    }
+
+    /// Lets the chunk that has just been merged wait for the commit of the primary's last write.
+    fn await_commit(&mut self, from: &Peer, last: bool) -> Option<&mut IncomingMerge> {
+        let seq = self.end().map_or(0, |end| end.seq);
+        let Role::Leading(leading) = &mut self.role else { return None };
+        let merging = leading.merges.get_mut(from)?;
+        merging.pending = Some(UncommittedChunk { seq, last });
+        Some(merging)
     }
 
     /// Acknowledges the chunks that were merged up to the sequence number `committed`. A final chunk ends its
@@ -313,8 +364,8 @@ impl Replica {
         let in_doubt_from =
             self.unanswered_from.or(self.unconfirmed_from.filter(|_| ctx.config.needs_majority()));
         let has_answered_none = in_doubt_from.is_some_and(|from| from <= shared_seq.saturating_add(1));
-        if (has_answered_none && ctx.kind == CacheKind::Records) || ctx.rules.breaks(Mutation::CopyNotOffered)
-        {
+        let keeps_logs_as_records = ctx.kind == CacheKind::Logs && self.store.logs().is_none();
+        if (has_answered_none && !keeps_logs_as_records) || ctx.rules.breaks(Mutation::CopyNotOffered) {
             self.resync(from, ctx);
             // Only a position ends the primary's merge, and a follower has just sent one.
             if matches!(self.role, Role::Idle) {
@@ -323,7 +374,8 @@ impl Replica {
             return;
         }
         let to = from.clone();
-        let offer = OutgoingOffer { to, epoch, lineage, end, cursor: None, number: 0, last: false };
+        let logs = self.store.logs().map(|_| Transfer::offer(shared_seq));
+        let offer = OutgoingOffer { to, epoch, lineage, end, logs, cursor: None, number: 0, last: false };
         self.offer = Some(Box::new(offer));
         self.offer_next(ctx);
     }
@@ -331,6 +383,13 @@ impl Replica {
     /// Sends the primary the next chunk of entries that its history lacks.
     fn offer_next(&mut self, ctx: Context<'_>) {
         let Some(offer) = &mut self.offer else { return };
+        let (to, epoch, number) = (offer.to.clone(), offer.epoch.clone(), offer.number);
+        if let Some((transfer, logs)) =
+            offer.logs.as_mut().filter(|it| !it.is_finished()).zip(self.store.logs())
+        {
+            let pieces = transfer.next_chunk(logs, ctx.config.chunk_bytes, Time::at(ctx.now));
+            return self.send(&to, Lane::Bulk, ReplicaMessage::LogOffer { epoch, number, pieces });
+        }
         let mut entries = Vec::new();
         for _ in 0..MAX_CHUNKS_PER_OFFER {
             let chunk = self.store.chunk(offer.cursor.as_ref(), ctx.config.chunk_bytes);
@@ -342,9 +401,6 @@ impl Replica {
                 break;
             }
         }
-        let to = offer.to.clone();
-        let epoch = offer.epoch.clone();
-        let number = offer.number;
         let last = offer.last;
         self.send(&to, Lane::Bulk, ReplicaMessage::Offer { epoch, number, entries, last });
     }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smallvec::SmallVec;
 
 use super::call_results::AppendedCalls;
+use crate::cache::logs::Piece;
 use crate::cache::store::{Entry, SnapshotHeader, Write};
 use crate::cache::version::{Epoch, Lineage, Version};
 use crate::types::Peer;
@@ -317,6 +318,10 @@ pub(crate) enum ReplicaMessage {
         /// True if the sender knows `config` to be effective.
         effective: bool,
     },
+    /// Like [`ReplicaMessage::SnapshotChunk`], for the logs of a history, which precede the records.
+    LogChunk { epoch: Epoch, number: u64, pieces: Vec<Piece> },
+    /// Like [`ReplicaMessage::Offer`], for the logs of a history, which precede the records.
+    LogOffer { epoch: Epoch, number: u64, pieces: Vec<Piece> },
 }
 
 impl ReplicaMessage {
@@ -360,9 +365,11 @@ impl ReplicaMessage {
                 in_range(epoch) && are_bounded(lineage) && end.iter().all(is_bounded)
             }
             M::HandOver { from, epoch } => in_range(from) && in_range(epoch),
-            M::SnapshotAck { epoch, .. } | M::Release { epoch } | M::OfferAck { epoch, .. } => {
-                in_range(epoch)
-            }
+            M::SnapshotAck { epoch, .. }
+            | M::LogChunk { epoch, .. }
+            | M::LogOffer { epoch, .. }
+            | M::Release { epoch }
+            | M::OfferAck { epoch, .. } => in_range(epoch),
         }
     }
 }

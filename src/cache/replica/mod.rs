@@ -89,7 +89,7 @@
 //! Each file gives its part of the argument in detail: `takeover` (starting an epoch), `primary` (serving and
 //! committing), `writes` and `call_results` (executing a call once), `stream` and `snapshot` (replication), `follower`
 //! (fencing), `reconfigure` (owner changes, hand-over, purging tombstones), `orderly` (changes without a fault),
-//! `split` and `rank` (which side survives) and `merge`.
+//! `split` and `rank` (which side survives), `merge`, and `logs` (the generations and the upkeep of a history).
 
 use std::time::Duration;
 
@@ -110,6 +110,7 @@ mod effect;
 mod follower;
 mod late_acks;
 mod log;
+mod logs;
 mod merge;
 mod message;
 mod orderly;
@@ -144,6 +145,7 @@ use follower::Following;
 use log::Log;
 #[cfg(feature = "consensus")]
 pub(crate) use log::{OVERHEAD_BYTES, write_len};
+use logs::LogState;
 use merge::OutgoingOffer;
 #[cfg(test)]
 pub(crate) use message::Report;
@@ -246,6 +248,7 @@ pub(crate) struct Replica {
     highest_counter: u64,
     /// The counter of the last epoch in which another side of a split may have existed; see [`orderly`].
     disorder_counter: Option<u64>,
+    log_state: LogState,
     outputs: Outputs,
 }
 
@@ -277,6 +280,7 @@ impl Replica {
             // of all replicas also gets later epochs than the lost ones.
             highest_counter: ctx.initial_rank().counter(),
             disorder_counter: None,
+            log_state: LogState::default(),
             outputs: Outputs::default(),
         }
     }
@@ -458,10 +462,21 @@ impl Replica {
                 self.on_snapshot_chunk(
                     from,
                     &epoch,
-                    snapshot::SnapshotChunkArgs { number, entries, last, through },
+                    snapshot::SnapshotChunkArgs { number, pieces: Vec::new(), entries, last, through },
                     ctx,
                 );
             }
+            M::LogChunk { epoch, number, pieces } => {
+                let chunk = snapshot::SnapshotChunkArgs {
+                    number,
+                    pieces,
+                    entries: Vec::new(),
+                    last: false,
+                    through: None,
+                };
+                self.on_snapshot_chunk(from, &epoch, chunk, ctx);
+            }
+            M::LogOffer { epoch, number, pieces } => self.on_log_offer(from, &epoch, number, pieces, ctx),
             M::Position { epoch, header, whole, follows, stream } => {
                 self.on_position(from, &epoch, stream::PositionArgs { header, whole, follows, stream }, ctx);
             }
@@ -537,6 +552,7 @@ impl Replica {
     fn reconcile(&mut self, ctx: Context<'_>) {
         self.outputs.cancel_wake();
         self.advance_deposal(ctx);
+        self.follow_majority(ctx);
         match self.role {
             Role::Leading(_) => self.run_primary(ctx),
             Role::Idle | Role::Following(_) => self.advance_takeover(ctx),

@@ -182,6 +182,7 @@ impl Replica {
         owners: Vec<Peer>,
         before: Vec<Vec<Peer>>,
     ) {
+        self.check_predecessor();
         let config = Config { epoch: epoch.clone(), base: self.end().cloned(), owners, before };
         if !self.log.ends_with(self.end()) {
             self.log = super::Log::from(self.end().cloned());
@@ -305,6 +306,7 @@ impl Replica {
         if is_new {
             self.emit(CacheEvent::Primary { partition: self.id, epoch });
         }
+        self.reopen_logs(ctx);
     }
 
     /// Announces an effective config to each reachable member, and again once the owners are in place.
@@ -408,14 +410,21 @@ impl Replica {
 
     /// Gives up leadership, if this node has it. Waiting writes fail with an unknown outcome.
     pub(super) fn step_down(&mut self, ctx: Context<'_>) {
+        if let Role::Leading(_) = self.role {
+            self.fail_waiters(ctx);
+            self.role = Role::Idle;
+            self.outputs.mark_changed();
+        }
+    }
+
+    /// Fails the waiting writes with an unknown outcome.
+    pub(super) fn fail_waiters(&mut self, ctx: Context<'_>) {
         let end = seq_of(self.store.applied());
         let Role::Leading(leading) = &mut self.role else { return };
         while let Some(Waiter { seq, ticket, .. }) = leading.waiters.pop_through(u64::MAX) {
             let result = Err(leading.not_enough_acks(seq, ctx, end));
             self.outputs.push(ReplicaEffect::Written { ticket, result });
         }
-        self.role = Role::Idle;
-        self.outputs.mark_changed();
     }
 
     /// Handles a node's refusal to follow `epoch` because it has promised `promised`.

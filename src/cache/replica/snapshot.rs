@@ -4,6 +4,7 @@
 //! between the chunks. Every entry carries its version, so chunks and writes can be applied in any
 //! interleaving. One chunk is in flight at a time, within the node's transfer rate. The [`CallResults`] go first.
 //! The keys of purged deletes follow, each [`PurgedKeys`] before an empty chunk, whose acknowledgement paces them.
+//! The logs of a history come next, in [pieces](Transfer), and the records last.
 //!
 //! The new replica is complete only when it has the final chunk **and** every write up to the primary's last
 //! write when that chunk was read. Until then it may hold a write without its predecessor, and a takeover
@@ -17,6 +18,7 @@ use super::call_results::CallResults;
 use super::log::Log;
 use super::message::ReplicaMessage;
 use super::{Context, Mutation, Replica, ReplicaEffect, Role};
+use crate::cache::logs::{Piece, Transfer};
 use crate::cache::store::{Entry, PurgedCursor, PurgedKeys, SnapshotHeader, Store};
 use crate::cache::version::{Epoch, Version};
 use crate::transport::Lane;
@@ -31,6 +33,8 @@ pub(super) struct OutgoingSnapshot {
     /// True once `SnapshotBegin` has been sent.
     begun: bool,
     purged: PurgedCursor,
+    /// Set while logs remain to be sent.
+    logs: Option<Box<Transfer>>,
     chunks: PacedSnapshot,
     /// The number of the unacknowledged chunk.
     in_flight: Option<u64>,
@@ -42,6 +46,7 @@ impl OutgoingSnapshot {
             began,
             begun: false,
             purged: PurgedCursor::default(),
+            logs: None,
             chunks: PacedSnapshot::default(),
             in_flight: None,
         }
@@ -63,6 +68,7 @@ pub(super) struct IncomingSnapshot {
 /// The payload of a received [`ReplicaMessage::SnapshotChunk`].
 pub(super) struct SnapshotChunkArgs {
     pub(super) number: u64,
+    pub(super) pieces: Vec<Piece>,
     pub(super) entries: Vec<Entry>,
     pub(super) last: bool,
     pub(super) through: Option<Version>,
@@ -78,6 +84,8 @@ impl Replica {
         let Some(sending) = &mut stream.snapshot else { return };
         if !sending.begun {
             sending.begun = true;
+            // If the logs are opened later, the stream has all their operations.
+            sending.logs = self.store.logs().map(|_| Box::new(Transfer::snapshot()));
             stream.last_sent = self.store.applied().cloned();
             let header = self.store.snapshot_header();
             let message = ReplicaMessage::SnapshotBegin { epoch: epoch.clone(), header };
@@ -90,27 +98,32 @@ impl Replica {
         if sending.in_flight.is_some() {
             return;
         }
-        let mut entries = if let Some(keys) = self.store.retention().purged_keys(&mut sending.purged) {
-            self.outputs.push(ReplicaEffect::SendPurged { to: peer.clone(), keys });
-            Vec::new()
-        } else if let Some(entries) = sending.chunks.next_chunk(&self.store, ctx) {
-            entries
-        } else {
-            if let Some(at) = sending.chunks.poll_timeout() {
-                self.outputs.wake_at(at);
-            }
-            return;
-        };
-        if ctx.rules.breaks(Mutation::PutsOnly) {
-            entries.retain(|entry| matches!(entry, Entry::Put { .. }));
-        }
         let number = stream.next_chunk;
-        stream.next_chunk += 1;
-        sending.in_flight = Some(number);
-        let last = sending.chunks.is_finished();
         let through = self.store.applied().cloned();
-        let message = ReplicaMessage::SnapshotChunk { epoch, number, entries, last, through };
-        self.outputs.send(peer, Lane::Bulk, message);
+        let chunk =
+            |epoch, entries, last| ReplicaMessage::SnapshotChunk { epoch, number, entries, last, through };
+        let message = if let Some(keys) = self.store.retention().purged_keys(&mut sending.purged) {
+            self.outputs.push(ReplicaEffect::SendPurged { to: peer.clone(), keys });
+            Some(chunk(epoch, Vec::new(), false))
+        } else if let Some(logs) = &mut sending.logs {
+            let pieces = sending.chunks.next_pieces(logs, &self.store, ctx);
+            sending.logs.take_if(|logs| logs.is_finished());
+            pieces.map(|pieces| ReplicaMessage::LogChunk { epoch, number, pieces })
+        } else {
+            sending.chunks.next_chunk(&self.store, ctx).map(|mut entries| {
+                if ctx.rules.breaks(Mutation::PutsOnly) {
+                    entries.retain(|entry| matches!(entry, Entry::Put { .. }));
+                }
+                chunk(epoch, entries, sending.chunks.is_finished())
+            })
+        };
+        if let Some(message) = message {
+            stream.next_chunk += 1;
+            sending.in_flight = Some(number);
+            self.outputs.send(peer, Lane::Bulk, message);
+        } else if let Some(at) = sending.chunks.poll_timeout() {
+            self.outputs.wake_at(at);
+        }
     }
 
     /// Lets the next chunk go out to `from`, or ends the snapshot if the acknowledged chunk was the last.
@@ -192,6 +205,7 @@ impl Replica {
         if incoming.store.install(&chunk.entries, ctx.now).is_err() {
             return;
         }
+        incoming.store.install_logs(&chunk.pieces);
         incoming.next = Some(chunk.number.saturating_add(1));
         if chunk.last {
             incoming.through = Some(chunk.through);

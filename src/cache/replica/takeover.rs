@@ -618,7 +618,8 @@ impl Replica {
 
     /// Tells the application that the partition has continued without the `missing` owners, and may have lost writes.
     pub(super) fn report_loss(&mut self, missing: Vec<Peer>) {
-        self.emit(CacheEvent::DataLoss { partition: self.id, missing, records: self.store.len() });
+        self.doubt_generation();
+        self.emit(CacheEvent::DataLoss { partition: self.id, missing, records: self.store.item_count() });
     }
 
     /// Asks `peer` to take over, and suspends this node's own candidacy for [`NOMINEE_TIMEOUT`].

@@ -35,6 +35,11 @@ impl Replica {
         self.store.ranked_heap_bytes() + self.incoming_store().map_or(0, Store::ranked_heap_bytes)
     }
 
+    /// Returns the part of [`Replica::heap_bytes`] that a history's logs take, also in a partly received snapshot.
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.store.log_bytes() + self.incoming_store().map_or(0, Store::log_bytes)
+    }
+
     /// Returns the store that a snapshot is filling, if there is one.
     pub(crate) fn incoming_store(&self) -> Option<&Store> {
         match &self.role {

@@ -10,7 +10,7 @@ use super::waiters::Waiter;
 use super::{CacheEvent, Context, Mutation, Replica, Role};
 use crate::cache::config::WriteMode;
 use crate::cache::error::{Applied, CacheError};
-use crate::cache::legacy_log::Tally;
+use crate::cache::logs::{Operation, Tally};
 use crate::cache::operation::{Reply, WriteCommand};
 use crate::cache::store::{ApplyError, Step, Write};
 use crate::cache::version::Version;
@@ -41,6 +41,9 @@ impl Replica {
         ctx: Context<'_>,
     ) -> Result<Option<Reply>, CacheError> {
         self.check_write(op, writer.mode, ctx)?;
+        if let WriteCommand::Log(_) = op {
+            self.open_logs(ctx)?;
+        }
         let first_seq = self.end().map_or(0, |end| end.seq).saturating_add(1);
         let repeat = writer.call.filter(|call| call.is_repeat);
         let reply = match repeat.map_or(Lookup::New, |call| self.call_results.lookup(call.id)) {
@@ -144,7 +147,7 @@ impl Replica {
             }
             self.log.push(version, write, result, ctx.config.max_log_bytes);
         }
-        if let WriteCommand::Log(command) = op
+        if let WriteCommand::LegacyLog(command) = op
             && plan.tally != Tally::default()
         {
             let Tally { reappended, lost } = plan.tally;
@@ -168,6 +171,20 @@ impl Replica {
         let (version, _) = self.apply_next(&write, ctx)?;
         self.log.push(version, write, None, ctx.config.max_log_bytes);
         self.unanswered_from = None;
+        self.evict_replicated(ctx);
+        Ok(())
+    }
+
+    /// Applies and logs an operation that the primary makes by itself. No caller is told of it, so a merge may drop it.
+    pub(super) fn append_unanswered(
+        &mut self,
+        operation: Operation,
+        ctx: Context<'_>,
+    ) -> Result<(), CacheError> {
+        let write = Write::Log(Box::new(operation));
+        let (version, _) = self.apply_next(&write, ctx)?;
+        self.unanswered_from.get_or_insert(version.seq);
+        self.log.push(version, write, None, ctx.config.max_log_bytes);
         self.evict_replicated(ctx);
         Ok(())
     }

@@ -40,7 +40,7 @@ impl Store {
                 }
             }
             Write::Merge(entries) => self.check_entries(entries)?,
-            Write::DeleteAll | Write::Nothing => {}
+            Write::DeleteAll | Write::Nothing | Write::Log(_) => {}
         }
         Ok(())
     }
@@ -89,6 +89,7 @@ impl Store {
                 }
             }
             Write::Nothing => {}
+            Write::Log(operation) => self.apply_to_logs(operation, version.seq, now),
         }
         removed
     }

@@ -56,7 +56,13 @@ impl Journal {
 
     /// Records a change of a key's record, while `seq` is the last applied sequence number.
     pub(super) fn record(&mut self, encoded_key: &[u8], seq: u64) {
-        let Some((key, _)) = split_byte_string(encoded_key) else { return };
+        if let Some((key, _)) = split_byte_string(encoded_key) {
+            self.record_name(key, seq);
+        }
+    }
+
+    /// Like [`Self::record`], for the contents of a key or for the name of a log.
+    pub(super) fn record_name(&mut self, key: &[u8], seq: u64) {
         if !key.starts_with(self.prefix) {
             return;
         }

@@ -56,12 +56,13 @@ use serde::{Deserialize, Serialize};
 
 use super::config::{CacheConfig, Table};
 use super::error::CacheError;
+use super::logs::{Logs, Operation};
 use super::pattern::{PatternError, RecordPattern};
 use super::term::{Marks, Record, ScratchBuffer, Term, encoded_field, split_byte_string};
 use super::version::{Epoch, Lineage, Version};
 
 // `Store` connects parts that each own one concern. Its own methods continue in `absorb` (the changes to the slots), in
-// `exchange`, `counters` and `loaded` (snapshots and merges), and in `pairs` (borrowing reads).
+// `exchange`, `counters` and `loaded` (snapshots and merges), in `pairs` (borrowing reads), and in `logs` (a history).
 mod absorb;
 mod bag;
 mod counters;
@@ -76,6 +77,7 @@ mod index;
 mod journal;
 mod ledger;
 mod loaded;
+mod logs;
 mod pairs;
 mod position;
 mod purge;
@@ -175,6 +177,8 @@ pub(crate) enum Write {
     Merge(Vec<Entry>),
     /// A no-op. It still takes a version, so its confirmation proves that the epoch can commit writes.
     Nothing,
+    /// Changes the logs of a history.
+    Log(Box<Operation>),
 }
 
 impl Write {
@@ -192,7 +196,7 @@ impl Write {
                     visit(record);
                 }
             }
-            Write::DeleteKeys(_) | Write::DeleteAll | Write::Nothing => {}
+            Write::DeleteKeys(_) | Write::DeleteAll | Write::Nothing | Write::Log(_) => {}
         }
     }
 }
@@ -308,6 +312,8 @@ pub(crate) struct Store {
     removals: u64,
     /// Until this time, the primary of a history refuses new idempotency keys, because an owner is full of them.
     keys_refused_until: Duration,
+    /// `None` until a primary has opened the logs of a history.
+    logs: Option<Box<Logs>>,
 }
 
 impl Store {
@@ -327,6 +333,7 @@ impl Store {
             journal: None,
             removals: 0,
             keys_refused_until: Duration::ZERO,
+            logs: None,
         }
     }
 
@@ -363,15 +370,15 @@ impl Store {
         self.ledger.records()
     }
 
-    /// Returns `true` if the store has no records. It may still have tombstones.
+    /// Returns `true` if the store has no records and no logs. It may still have tombstones.
     pub(crate) fn is_empty(&self) -> bool {
-        self.ledger.records() == 0
+        self.ledger.records() == 0 && self.logs().is_none_or(Logs::is_empty)
     }
 
     /// Returns the accounted size in bytes: the encoding of each record and tombstone, plus a fixed overhead
-    /// for each.
+    /// for each, and the memory of the logs.
     pub(crate) fn bytes(&self) -> u64 {
-        self.ledger.record_bytes() + self.ledger.tombstone_bytes()
+        self.ledger.record_bytes() + self.ledger.tombstone_bytes() + self.log_bytes()
     }
 
     /// Estimates [`Self::bytes`] after putting `records`. Replaced records are looked up and subtracted only
@@ -699,7 +706,7 @@ impl Store {
 
     // Memory and eviction.
 
-    /// Estimates the heap memory of the records, tombstones and indexes, in bytes.
+    /// Estimates the heap memory of the records, tombstones, logs and indexes, in bytes.
     pub(crate) fn heap_bytes(&self) -> u64 {
         let costs = HeapCosts::of(self.table);
         let policy = self.policy.as_deref().map_or(0, Policy::heap_bytes);
@@ -709,6 +716,7 @@ impl Store {
             + self.tombstone_heap_bytes()
             + self.retention.merge_heap_bytes()
             + self.journal.as_deref().map_or(0, Journal::heap_bytes)
+            + self.log_bytes()
             + indexes as u64
     }
 
@@ -847,6 +855,6 @@ impl Store {
         if !self.lineage().is_sound() {
             return Err(format!("malformed lineage: {:?}", self.lineage()));
         }
-        Ok(())
+        self.logs().map_or(Ok(()), Logs::check_invariants)
     }
 }

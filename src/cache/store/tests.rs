@@ -95,7 +95,7 @@ fn model(table: Table, held: &mut Vec<Record>, write: &Write) -> u64 {
         }
         Write::DeleteRecords(records) => held.retain(|old| !records.contains(old)),
         Write::DeleteAll => held.clear(),
-        Write::Merge(_) | Write::Nothing => {}
+        Write::Merge(_) | Write::Log(_) | Write::Nothing => {}
     }
     (before - held.len()) as u64
 }
@@ -140,7 +140,7 @@ fn entries_of(write: &Write, version: &Version) -> Vec<Entry> {
         }
         Write::DeleteAll => vec![Entry::DeletedAll { version: version() }],
         Write::Merge(entries) => entries.clone(),
-        Write::Nothing => Vec::new(),
+        Write::Log(_) | Write::Nothing => Vec::new(),
     }
 }
 

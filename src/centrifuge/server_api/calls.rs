@@ -153,14 +153,17 @@ impl<'a> Calls<'a> {
             self.muster().broadcast(name, payload.clone()).await?;
             return Ok(Outcome::Done {});
         };
-        let position = match (skip_history, key.is_empty()) {
+        let stored = match (skip_history, key.is_empty()) {
             (true, _) => return Err(codes::unsupported("`skip_history` on a channel with history")),
-            (false, true) => history.publish(name, payload.clone()).await?,
+            (false, true) => history.store(name.into(), payload.clone().into()).await?,
             (false, false) => {
-                history.publish_as(SENDER, name.into(), key.as_bytes(), payload.clone()).await?.position
+                history.publish_as(SENDER, name.into(), key.as_bytes(), payload.clone()).await?
             }
         };
-        Ok(Outcome::Stored { offset: position.offset(), epoch: queries::epoch_text(position.epoch()) })
+        Ok(Outcome::Stored {
+            offset: stored.published.position.offset(),
+            epoch: queries::epoch_text(stored.channel_epoch),
+        })
     }
 
     async fn broadcast(self, mut params: Params<'_>) -> Result<Outcome, HandlerError> {

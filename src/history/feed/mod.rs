@@ -13,7 +13,7 @@
 //! * The feed raises no `Reset`. If the log does not continue the window, the window restarts, and each subscriber
 //!   learns from a page whether its own mark is still valid.
 //! * A page proves a mark lost or trimmed only if its read began after the mark was known here.
-//! * The feed holds every buffered message, and drops them all when a page shows a new edit. From the notice of
+//! * The feed holds every buffered message, and drops them all when a page shows a new edit or channel epoch. From the notice of
 //!   an edit until that page, it serves no subscriber that has yet to pass the edited offset.
 
 mod early;
@@ -30,7 +30,7 @@ use super::notice::{Batch, Notice};
 use super::rules::{Mutation, Rules};
 use super::window::Window;
 
-use crate::cache::logs::{Content, Mark, Page, Query};
+use crate::cache::logs::{Channel, Content, Mark, Page, Query};
 use early::EarlyBatches;
 use schedule::Schedule;
 use subscribers::{Subscribers, Wakers};
@@ -43,8 +43,8 @@ pub(super) const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
 /// The next step of a subscriber.
 #[derive(Debug)]
 pub(super) enum Next {
-    /// The next mark, and its message unless that has been removed.
-    Message(Mark, Option<Content>),
+    /// The next mark, its message unless that has been removed, and the channel epoch.
+    Message(Mark, Option<Content>, Option<u64>),
     /// The subscriber gets this page until it calls [`Feed::forget`].
     Page(Arc<Page>),
     /// The subscriber will be woken.
@@ -71,6 +71,8 @@ pub(super) struct Feed {
     last_read_was_check: bool,
     /// The stamp of the log's last edit, according to the last page.
     stamp: u64,
+    /// The channel epoch of the last page, and the highest floor that is known under it. `None` for a log in records.
+    channel: Option<Channel>,
     /// The highest offset that a notice has reported as edited since the read of the last page began, or 0.
     edited: u64,
     /// The same since the read in flight began. That read's page may not show those edits.
@@ -96,6 +98,7 @@ impl Feed {
             end_at_read: None,
             last_read_was_check: false,
             stamp: 0,
+            channel: None,
             edited: 0,
             edited_in_read: 0,
             max_age: max_age.min(MAX_INTERVAL),
@@ -112,7 +115,25 @@ impl Feed {
     /// Returns the end of the window combined with the last edit's stamp. A round compares it with the same value of
     /// the log, which is equal if the feed has missed nothing. `None` before the first page.
     pub(super) fn identity(&self) -> Option<Mark> {
-        self.end().map(|end| end.with_stamp(self.stamp))
+        self.end().map(|end| end.with_stamp(self.stamp ^ self.channel_epoch().unwrap_or(0)))
+    }
+
+    pub(super) fn channel_epoch(&self) -> Option<u64> {
+        self.channel.map(|channel| channel.epoch)
+    }
+
+    /// Returns the window's mark with the offset of `claimed`, if that has the feed's channel epoch.
+    #[cfg(feature = "centrifuge")]
+    pub(super) fn locate(&self, claimed: Mark) -> Option<Mark> {
+        let window = self.window.as_ref().filter(|_| self.channel_epoch() == Some(claimed.epoch))?;
+        window.mark_through(claimed.offset).filter(|mark| mark.offset == claimed.offset)
+    }
+
+    /// Returns where a subscriber that resumes from `mark` must continue, if the window has messages after it that the
+    /// log has trimmed. Those are only for the subscribers that were following when they arrived.
+    pub(super) fn trimmed_after(&self, mark: Mark) -> Option<Mark> {
+        let window = self.window.as_ref().filter(|window| window.contains(mark))?;
+        window.mark_through(self.channel?.floor).filter(|floor| floor.offset > mark.offset)
     }
 
     /// Returns the memory of the buffered messages.
@@ -153,7 +174,7 @@ impl Feed {
         }
         if let Some((mark, content)) = self.window.as_ref().and_then(|window| window.after(mark)) {
             self.subscribers.cancel_request(id);
-            return Next::Message(mark, content);
+            return Next::Message(mark, content, self.channel_epoch());
         }
         if self.closed {
             return Next::Closed;
@@ -223,8 +244,9 @@ impl Feed {
         if let Some(window) = &mut self.window
             && self.early.is_empty()
             && before == Some(batch.previous)
+            && is_of_channel(&batch, self.channel)
         {
-            push_batch(window, batch, 0, now);
+            push_batch(window, &mut self.channel, batch, 0, now);
             return self.take_early(before, now);
         }
         let has_rival = self.early.insert(batch);
@@ -280,9 +302,10 @@ impl Feed {
             // The number of the batch's messages that the window already has.
             let known =
                 usize::try_from(end.offset.saturating_sub(batch.previous.offset)).unwrap_or(usize::MAX);
-            if known <= batch.payloads.len() && (batch.mark_after(known) == end || ignores_order) {
-                push_batch(window, batch, known, now);
-            } else if batch.epoch != end.epoch && !window.contains(batch.end()) {
+            let is_ours = is_of_channel(&batch, self.channel);
+            if is_ours && known <= batch.payloads.len() && (batch.mark_after(known) == end || ignores_order) {
+                push_batch(window, &mut self.channel, batch, known, now);
+            } else if !is_ours || (batch.epoch != end.epoch && !window.contains(batch.end())) {
                 // The batch may be from the other side of a split.
                 self.disturb(now);
             }
@@ -363,9 +386,12 @@ impl Feed {
         self.subscribers.serve(page);
     }
 
-    /// Drops the buffers if the log has been edited since they were filled.
+    /// Drops the buffers if the log has been edited since they were filled, or has another channel epoch.
     fn drop_edited(&mut self, page: &Page, now: Duration) {
-        let is_new = page.stamp != self.stamp;
+        let is_new = page.stamp != self.stamp || page.channel_epoch != self.channel_epoch();
+        let known_floor = self.channel.filter(|_| !is_new).map_or(0, |channel| channel.floor);
+        self.channel =
+            page.channel_epoch.map(|epoch| Channel { epoch, floor: page.extent.floor.max(known_floor) });
         let was_announced = self.edited > 0;
         self.stamp = page.stamp;
         self.edited = self.edited_in_read;
@@ -402,8 +428,15 @@ impl Feed {
     }
 }
 
+fn is_of_channel(batch: &Batch, channel: Option<Channel>) -> bool {
+    batch.channel().map(|theirs| theirs.epoch) == channel.map(|ours| ours.epoch)
+}
+
 /// Adds the messages of `batch` to `window`, which already has the first `known` of them.
-fn push_batch(window: &mut Window, batch: Batch, known: usize, now: Duration) {
+fn push_batch(window: &mut Window, channel: &mut Option<Channel>, batch: Batch, known: usize, now: Duration) {
+    if let Some((channel, theirs)) = channel.as_mut().zip(batch.channel()) {
+        channel.floor = channel.floor.max(theirs.floor);
+    }
     let epoch = batch.epoch;
     let mut mark = batch.mark_after(known);
     for (payload, headers) in batch.into_messages().skip(known) {

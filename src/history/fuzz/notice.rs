@@ -113,7 +113,7 @@ impl Harness {
         while let Some(cursor) = &mut self.cursor {
             let before = cursor.mark();
             let event = match self.feed.poll(1, before, Waker::noop()) {
-                Next::Message(mark, content) => cursor.advance(mark, content),
+                Next::Message(mark, content, channel_epoch) => cursor.advance(mark, content, channel_epoch),
                 Next::Page(page) => cursor.next_in(&page).or_else(|| {
                     self.feed.forget(1);
                     None
@@ -139,7 +139,15 @@ impl Harness {
                 let content = Content { payload: STORED, headers: Headers::default(), former: None };
                 let offsets = (after + 1..=through).filter(|offset| !is_removed(*offset));
                 let messages = offsets.map(|offset| (offset, content.clone())).collect();
-                Page { extent, stamp: 0, after, through, messages, starts: Default::default() }
+                Page {
+                    extent,
+                    stamp: 0,
+                    after,
+                    through,
+                    messages,
+                    starts: Default::default(),
+                    channel_epoch: None,
+                }
             });
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::cache::logs::{Headers, Mark};
+use crate::cache::logs::{Channel, Headers, Mark};
 use crate::cache::{Epoch, PartitionId, Term, Version};
 use crate::history::notice::{Batch, Notice};
 use crate::history::rounds::{Changes, Query, Served, log_hash};
@@ -17,12 +17,19 @@ use crate::transport::memory::Network;
 
 #[test]
 fn notices() {
-    let mut batch = Batch::new(Mark { epoch: 300, offset: 2 }, 3);
+    let mut batch = Batch::new(Mark { epoch: 300, offset: 2 }, 3, None);
     batch.push("p".into(), &Headers::default());
     let mut with_headers = batch.clone();
     with_headers.push("q".into(), &vec![("h".to_owned(), "v".into())].into());
-    let notices =
-        [Notice::Check, Notice::Batch(batch), Notice::Edited { through: 3 }, Notice::Batch(with_headers)];
+    let mut with_channel = Batch::new(batch.previous, 3, Some(Channel { epoch: 4, floor: 1 }));
+    with_channel.push("p".into(), &Headers::default());
+    let notices = [
+        Notice::Check,
+        Notice::Batch(batch),
+        Notice::Edited { through: 3 },
+        Notice::Batch(with_headers),
+        Notice::Batch(with_channel),
+    ];
     assert_covers::<Notice>(&notices, &[]);
     check("history-notice", &notices, |notice| notice.encode().into(), Notice::decode);
 }

@@ -52,6 +52,8 @@ pub use requests::{removal, request};
 
 #[cfg(feature = "history")]
 pub use crate::cache::legacy_log::fuzz::history_record;
+#[cfg(feature = "history")]
+pub use crate::cache::logs::fuzz::history_log;
 #[cfg(feature = "centrifuge")]
 pub use crate::centrifuge::fuzz::{centrifuge_api, centrifuge_json, centrifuge_protobuf};
 #[cfg(feature = "history")]

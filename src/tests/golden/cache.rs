@@ -57,6 +57,7 @@ fn check_messages(samples: &[Message]) {
         Message::Clock(_) => "clock",
         Message::ConfigDigest(_) => unreachable!("`cache/node/told_configs.rs` has these"),
         Message::Evict(_) => "evict",
+        Message::LogRequest(_) => unreachable!("`cache/logs/tests/golden.rs` has these"),
         Message::Shrink(_) => "shrink",
         Message::Trim(_) => unreachable!("`cache/node/memory.rs` has these"),
         Message::Uses(_) => "uses",
@@ -175,11 +176,12 @@ fn commands() {
         WriteCommand::CompareAndSet(Box::new(CompareAndSet { key: key(), expected, new, ttl })),
         WriteCommand::Increment(Box::new(increment)),
         WriteCommand::Touch(Box::new(Touch { key: key(), ttl })),
-        WriteCommand::Log(from_json(json!({ "log": "g", "writer": 7, "action": { "Read": 1 } }))),
+        WriteCommand::LegacyLog(from_json(json!({ "log": "g", "writer": 7, "action": { "Read": 1 } }))),
     ];
-    // `load_commands` has the exceptions, but for the two that only reserve their numbers.
-    assert_covers::<ReadCommand>(&reads, &["Lease", "Acquire", "Release"]);
-    assert_covers::<WriteCommand>(&writes, &["Fill"]);
+    // `load_commands` has the exceptions, but for the two that only reserve their numbers. `cache/logs` has
+    // those of a history's logs.
+    assert_covers::<ReadCommand>(&reads, &["Lease", "Acquire", "Release", "Logs"]);
+    assert_covers::<WriteCommand>(&writes, &["Fill", "Log"]);
     let forward = |command: Command| {
         let forward = json!({ "request": 300, "partition": 3, "command": command, "options": options(), "epoch": epoch() });
         Message::Command(from_json(forward))

@@ -208,8 +208,9 @@ fn cache_messages() {
     let samples = samples();
     check_messages(include_str!("../../../tests/cache/golden/messages.txt"), &samples);
     assert_covers::<CacheMessage>(&samples, &["Strong"]);
-    assert_covers::<ReplicaMessage>(&replica_messages(), &[]);
-    assert_covers::<Write>(&writes(), &[]);
+    // `cache/logs` has the exceptions.
+    assert_covers::<ReplicaMessage>(&replica_messages(), &["LogChunk", "LogOffer"]);
+    assert_covers::<Write>(&writes(), &["Log"]);
     assert_covers::<Entry>(&entries(), &[]);
     assert_covers::<WriteOp>(&forwards(), &[]);
     assert_covers::<ReadOp>(&forwards(), &[]);

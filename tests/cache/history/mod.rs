@@ -7,6 +7,7 @@ mod groups;
 mod headers;
 mod lag;
 mod memory;
+mod own_storage;
 mod pages;
 mod quiet;
 mod splits;
@@ -144,6 +145,7 @@ async fn expired_messages_and_groups_are_gone() {
     assert_eq!(replay(&history, "g", Start::After(positions[0])).await, "[trimmed]");
     drop(live);
     advance(8 * 86_400 * SECOND).await;
+    sleep(SECOND).await;
     let again = publish(&history, "g", 2..5).await;
     assert!(again[0].offset() == 1 && again[0] != positions[0]);
     assert_eq!(replay(&history, "g", Start::After(positions[1])).await, "[lost] 2 3 4");

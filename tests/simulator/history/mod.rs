@@ -10,7 +10,7 @@ mod world;
 
 use muster_router::history::HistoryConfig;
 use muster_router::testing::cache::{draw_majority, draw_zones};
-use muster_router::testing::history::{MergeMutation, Mutation};
+use muster_router::testing::history::{MergeMutation, Mutation, has_own_storage};
 
 use crate::runner::{number, sized};
 use world::{Scenario, run};
@@ -124,6 +124,12 @@ fn a_younger_cluster_causes_no_reset_in_the_older() {
     sweep(Scenario::Newcomers, "a_younger_cluster");
 }
 
+// Catches: a side that continues by `accept_loss` under the channel epochs of the other.
+#[test]
+fn a_side_that_accepts_the_loss_keeps_its_messages() {
+    sweep(Scenario::AcceptedLoss, "a_side_that_accepts");
+}
+
 fn is_caught(mutation: Mutation, scenario: Scenario, by: &[&str]) {
     search(mutation, &|config| mutation.apply(config), scenario, by);
 }
@@ -227,7 +233,21 @@ mod mutations {
         forget_moved: ForgetMoved by ["duplicate"],
         forget_trimmed: ForgetTrimmed by ["duplicate"],
         unmarked: Unmarked by ["unmarked"],
-        no_sweep: NoSweep by ["unmerged"],
+    }
+
+    // Records wait for a read to merge them, and have no generation.
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+    fn no_sweep_or_keep_generation() {
+        let cases = match has_own_storage() {
+            false => vec![(MergeMutation::NoSweep, Scenario::Splits, "unmerged")],
+            true => [Scenario::Splits, Scenario::AcceptedLoss, Scenario::Chaos]
+                .map(|scenario| (MergeMutation::KeepGeneration, scenario, "channel"))
+                .into(),
+        };
+        for (mutation, scenario, by) in cases {
+            search(mutation, &|config| mutation.apply(config), scenario, &[by]);
+        }
     }
 }
 

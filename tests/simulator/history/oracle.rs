@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
 use muster_router::history::{HistoryEvent, HistoryMessage, NewMessage, Position, Reset, ResetCause};
+use muster_router::testing::history::channel_epoch;
 
 /// Returns the headers that go with `payload`: none, one or two, so that batches and pages mix them.
 fn headers_of(payload: &Bytes) -> Vec<(String, Bytes)> {
@@ -75,6 +76,8 @@ struct Facts {
     may_be_removed: HashSet<Bytes>,
     payloads: HashMap<Position, Bytes>,
     predecessors: HashMap<Position, Position>,
+    /// By channel epoch and offset, which is all that a client of Centrifugo's protocol resumes with.
+    channel_payloads: HashMap<(u64, u64), Bytes>,
 }
 
 impl Facts {
@@ -90,6 +93,11 @@ impl Facts {
     fn see(&mut self, message: &HistoryMessage) -> Result<(), String> {
         if message.headers() != headers_of(message.payload()) {
             return Err(format!("headers: {message:?}"));
+        }
+        let place = (channel_epoch(message), message.position().offset());
+        let other = self.channel_payloads.insert(place, message.payload().clone());
+        if let Some(other) = other.filter(|other| other != message.payload()) {
+            return Err(format!("channel: {place:?} is {other:?} and {message:?}"));
         }
         let mut positions = message.former_position().into_iter().chain([message.position()]);
         positions.try_for_each(|position| self.name(position, message.payload()))

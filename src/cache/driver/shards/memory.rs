@@ -56,7 +56,7 @@ pub(super) struct Eviction {
 }
 
 /// Sets a shard's `part` of `sum`. The caller holds the shard's lock.
-fn update_sum(sum: &AtomicU64, part: &AtomicU64, value: u64) {
+pub(super) fn update_sum(sum: &AtomicU64, part: &AtomicU64, value: u64) {
     let before = part.load(Ordering::Relaxed);
     if value != before {
         part.store(value, Ordering::Relaxed);

@@ -1,6 +1,7 @@
 //! One cache on this node. Its partitions are divided among shards, each a sans-IO [`CacheNode`] behind a lock.
 
 mod calls;
+mod log_limit;
 mod memory;
 mod timer;
 
@@ -36,6 +37,7 @@ use crate::types::{Peer, VecMap};
 use crate::wire::{self, CacheHead};
 pub(crate) use calls::Started;
 use calls::{CallCounter, Waiter};
+use log_limit::{LogLimit, SharedUsage};
 use memory::{Eviction, ShardDemand};
 use timer::{ShardTimeout, Timer};
 
@@ -71,6 +73,7 @@ pub(crate) struct HostedCache {
     /// True if a shard has operations that wait for the read lease.
     awaits_renewal: AtomicBool,
     eviction: Eviction,
+    log_limit: LogLimit,
     pub(super) health: Health,
     closed: AtomicBool,
     /// True if the cache had handed over all of its data when it closed.
@@ -82,6 +85,7 @@ struct ShardCell {
     state: Mutex<ShardState>,
     timeout: ShardTimeout,
     demand: ShardDemand,
+    log_usage: SharedUsage,
 }
 
 struct ShardState {
@@ -230,6 +234,7 @@ impl Effects {
             driver.pulse.notify_waiters();
         }
         hosted.eviction.enforce(driver, hosted);
+        hosted.log_limit.enforce(driver, hosted);
     }
 }
 
@@ -259,6 +264,7 @@ impl HostedCache {
                 state: Mutex::new(state),
                 timeout: ShardTimeout::none(),
                 demand: ShardDemand::default(),
+                log_usage: SharedUsage::default(),
             }
         };
         let cache = config.name.clone();
@@ -282,6 +288,7 @@ impl HostedCache {
             suspensions: driver.suspensions.clone(),
             awaits_renewal: AtomicBool::new(false),
             eviction: Eviction::new(&config),
+            log_limit: LogLimit::new(&config),
             health: Health::default(),
             closed: AtomicBool::new(false),
             handed_over: AtomicBool::new(false),
@@ -351,6 +358,7 @@ impl HostedCache {
     /// Publishes the shard's memory demand and next timeout after a step.
     fn publish_state(&self, cell: &ShardCell, state: &ShardState) {
         self.eviction.record_demand(&cell.demand, &state.node);
+        self.log_limit.record_usage(&cell.log_usage, &state.node);
         self.timer.set(&cell.timeout, state.node.poll_timeout());
     }
 }
@@ -617,6 +625,12 @@ impl HostedCache {
         read: impl FnOnce(&mut crate::cache::store::Store) -> Option<R>,
     ) -> Option<R> {
         read(self.lock_to_read(partition).0.node.served_store_mut(partition)?)
+    }
+
+    /// Calls `change` on each shard's node, for a change that has no outputs.
+    #[cfg(feature = "history")]
+    pub(crate) fn change_all<R>(&self, mut change: impl FnMut(&mut CacheNode) -> R) -> Vec<R> {
+        self.shards.iter().map(|cell| change(&mut cell.state.lock().node)).collect()
     }
 
     /// Counts the partitions that the loss of one zone would leave without a replica.

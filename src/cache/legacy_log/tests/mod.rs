@@ -179,9 +179,10 @@ fn golden_bytes_of_commands_records_and_results() {
     let (mut primary, mut found) = (Primary::new(2), Vec::new());
     for action in [Action::Append(append), Action::Read(1)] {
         let command = LogCommand::new("g".into(), 7, action.clone());
-        found.push(hex(
-            &postcard::to_stdvec(&crate::cache::operation::WriteCommand::Log(Box::new(command))).unwrap()
-        ));
+        found.push(hex(&postcard::to_stdvec(&crate::cache::operation::WriteCommand::LegacyLog(Box::new(
+            command,
+        )))
+        .unwrap()));
         let plan = primary.plan(action).unwrap();
         primary.apply(&in_first_layout(&plan.writes));
         found.push(hex(&postcard::to_stdvec(&plan.outcome).unwrap()));

@@ -2,18 +2,18 @@
 //!
 //! ```text
 //! entry   offset time id extras payload
-//! extras  none 0 | some 1 header_bytes (headers former)
+//! extras  none 0 | some 1 header_bytes (former headers)
 //! ```
-//! The fields are in postcard. The offset and the time are relative to the block's base, so an entry does not depend on
-//! its neighbours, and a block moves to another node's clock with its base alone.
+//! The fields are in postcard. The offset and the time are relative to the block's base, so an entry is short and does
+//! not depend on its neighbours.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{Message, MessageId, Time};
-use crate::cache::logs::Content;
+use crate::cache::logs::operation::Message;
+use crate::cache::logs::{Content, Mark, MessageId, Time};
 
 /// The most bytes of a block's entries, unless it has only one.
 const BLOCK_BYTES: usize = 4 << 10;
@@ -28,7 +28,7 @@ pub(crate) struct Entry<'a> {
     pub(crate) time: Time,
     pub(crate) id: MessageId,
     payload: &'a [u8],
-    /// The bytes for which the headers count, and the encoding of the headers and the former mark.
+    /// The bytes for which the headers count, and the encoding of the former mark and the headers.
     extras: Option<(usize, &'a [u8])>,
 }
 
@@ -38,19 +38,37 @@ impl Entry<'_> {
         self.payload.len() + self.extras.map_or(0, |(header_bytes, _)| header_bytes)
     }
 
+    /// Returns [`Content::former`], without decoding the headers.
+    pub(crate) fn former(&self) -> Option<Mark> {
+        postcard::from_bytes(self.extras?.1).ok()?
+    }
+
+    /// Returns the message, without its key.
+    pub(crate) fn message(&self) -> Message {
+        Message {
+            offset: self.offset,
+            time: self.time,
+            id: self.id,
+            key_deadline: None,
+            content: self.content(),
+        }
+    }
+
     pub(crate) fn content(&self) -> Content {
         let extras = self.extras.and_then(|(_, encoded)| postcard::from_bytes(encoded).ok());
-        let (headers, former) = extras.unwrap_or_default();
+        let (former, headers) = extras.unwrap_or_default();
         Content { payload: Bytes::copy_from_slice(self.payload), headers, former }
     }
 }
 
 /// Methods are getters and commands.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct Block {
     /// The offset and the time of the first entry that the block has had.
     base_offset: u64,
     base_time: Time,
+    /// No entry is later. A merge appends messages with their first times, so the last entry need not be the latest.
+    latest: Time,
     data: Vec<u8>,
     /// The length of the trimmed entries at the front of `data`.
     start: u16,
@@ -66,6 +84,7 @@ impl Block {
         Self {
             base_offset: first.offset,
             base_time: first.time,
+            latest: first.time,
             data: Vec::new(),
             start: 0,
             len: 0,
@@ -76,6 +95,10 @@ impl Block {
     /// Returns an offset above those of all earlier blocks, and not above any of this one.
     pub(super) fn base_offset(&self) -> u64 {
         self.base_offset
+    }
+
+    pub(super) fn latest(&self) -> Time {
+        self.latest
     }
 
     pub(super) fn len(&self) -> usize {
@@ -122,7 +145,7 @@ impl Block {
         let mut extras = None;
         // Encoding these types cannot fail.
         if !headers.is_empty() || former.is_some() {
-            let encoded = postcard::to_stdvec(&(headers, former)).unwrap_or_default();
+            let encoded = postcard::to_stdvec(&(former, headers)).unwrap_or_default();
             extras = Some((headers.bytes(), Bytes::from(encoded)));
         }
         let offset = message.offset.saturating_sub(self.base_offset);
@@ -149,6 +172,7 @@ impl Block {
         }
         self.data.extend_from_slice(&head);
         self.data.extend_from_slice(&message.content.payload);
+        self.latest = self.latest.max(message.time);
         self.len += 1;
         self.bytes += message.content.bytes() as u32;
         true

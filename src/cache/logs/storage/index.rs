@@ -42,10 +42,13 @@ impl Rank {
 pub(super) struct Index(BTreeSet<(Rank, Group)>);
 
 impl Index {
-    /// Returns the name of the oldest log of each class.
-    pub(super) fn firsts(&self) -> impl Iterator<Item = &Group> {
-        let next = |(rank, _): &&(Rank, Group)| self.0.range((rank.next_class(), Group::from(""))..).next();
-        std::iter::successors(self.0.first(), next).map(|(_, name)| name)
+    /// Returns the names in each class, oldest first.
+    pub(super) fn classes(&self) -> impl Iterator<Item = impl Iterator<Item = &Group>> {
+        let from = |rank: Rank| self.0.range((rank, Group::from(""))..);
+        let firsts = std::iter::successors(self.0.first(), move |(rank, _)| from(rank.next_class()).next());
+        firsts.map(move |(first, _)| {
+            from(*first).take_while(|(rank, _)| *rank < first.next_class()).map(|(_, name)| name)
+        })
     }
 
     /// Moves a log. A rank of `None` means that the log does not exist.

@@ -1,4 +1,4 @@
-//! The idempotency keys of a partition.
+//! The [keys](Key) of a partition.
 //!
 //! One tree by ID serves the lookups and a snapshot's cursor. A second one by deadline would double the memory, so a
 //! *sweep* visits all keys in bounded steps and drops the expired ones. A lookup ignores the other expired keys.
@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use super::{MessageId, Time};
-use crate::cache::logs::Mark;
+use crate::cache::logs::operation::Key;
+use crate::cache::logs::{Mark, MessageId, Time};
 
 /// The memory of a key, with its part of a tree whose nodes are two thirds full.
 const KEY_BYTES: usize = 52;
 
 /// Methods are getters and commands.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Keys {
     /// The mark of each key's message, and the key's deadline.
     all: BTreeMap<MessageId, (Mark, Time)>,
@@ -23,9 +23,15 @@ pub(crate) struct Keys {
 
 // Getters.
 impl Keys {
-    pub(crate) fn get(&self, id: MessageId, now: Time) -> Option<Mark> {
-        let (mark, deadline) = self.all.get(&id)?;
-        (now < *deadline).then_some(*mark)
+    pub(in crate::cache::logs) fn get(&self, id: MessageId, now: Time) -> Option<Key> {
+        let &(mark, deadline) = self.all.get(&id)?;
+        (now < deadline).then_some(Key { id, mark, deadline })
+    }
+
+    /// Returns the keys after `id`, or all for `None`. Some may have expired.
+    pub(super) fn after(&self, id: Option<MessageId>) -> impl Iterator<Item = Key> {
+        let later = self.all.range((id.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        later.map(|(&id, &(mark, deadline))| Key { id, mark, deadline })
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
@@ -35,23 +41,23 @@ impl Keys {
 
 // Commands.
 impl Keys {
-    pub(super) fn insert(&mut self, id: MessageId, mark: Mark, deadline: Time) {
-        self.all.insert(id, (mark, deadline));
+    pub(super) fn insert(&mut self, key: Key) {
+        self.all.insert(key.id, (key.mark, key.deadline));
     }
 
     /// Visits the next `count` keys, and drops those that have expired. Returns `true` if that ends the sweep.
     pub(super) fn sweep(&mut self, count: usize, now: Time) -> bool {
-        let start = self.swept.take().map_or(Bound::Unbounded, Bound::Excluded);
         let mut expired = Vec::new();
-        for (index, (id, (_, deadline))) in self.all.range((start, Bound::Unbounded)).take(count).enumerate()
-        {
-            if *deadline <= now {
-                expired.push(*id);
+        let mut swept = None;
+        for (index, key) in self.after(self.swept).take(count).enumerate() {
+            if key.deadline <= now {
+                expired.push(key.id);
             }
             if index + 1 == count {
-                self.swept = Some(*id);
+                swept = Some(key.id);
             }
         }
+        self.swept = swept;
         for id in expired {
             self.all.remove(&id);
         }

@@ -1,57 +1,43 @@
 //! One log: its extent, its messages, and the receipts of its writers.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 
 use super::block::Entry;
 use super::messages::{Garbage, Limits, Messages};
-use super::{Message, Time};
-use crate::cache::logs::{BATCH_BYTES, BATCH_LEN, Extent, Mark, Page, Query, Segment};
-use crate::types::VecMap;
-
-/// The result of a writer's last append, from which the primary answers a retry.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Receipt {
-    pub(crate) writer: u64,
-    pub(crate) number: u64,
-    pub(crate) deadline: Time,
-    /// The end of the log after the append.
-    pub(crate) end: Mark,
-    /// By index, the messages whose idempotency key was known, with the mark of the original. Few appends have any.
-    pub(crate) duplicates: Option<Box<VecMap<usize, Mark>>>,
-}
-
-impl Receipt {
-    fn heap_bytes(&self) -> usize {
-        let of_map = |map: &VecMap<usize, Mark>| size_of_val(map) + map.len() * size_of::<(usize, Mark)>();
-        size_of::<Self>() + self.duplicates.as_deref().map_or(0, of_map)
-    }
-}
+use crate::cache::logs::extent::MAX_OFFSET;
+use crate::cache::logs::operation::{Addition, Message, Receipt, Removal, Restart};
+use crate::cache::logs::past::Past;
+use crate::cache::logs::piece::{Head, Run};
+use crate::cache::logs::{BATCH_BYTES, BATCH_LEN, Extent, Page, Query, Segment, Time};
 
 /// The part that a log gets with its first write. A read of an unknown group must not cost this much.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct Body {
     extent: Extent,
-    stamp: u64,
     messages: Messages,
     receipts: Box<[Receipt]>,
+    past: Option<Box<Past>>,
 }
 
 /// Methods are getters and commands.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Log {
-    /// A random number, which a clear replaces. It is also the epoch of offset 0.
+    /// It is also the epoch of a log without a body.
     id: u64,
     /// The sequence number of the last write to this log.
     seq: u64,
     /// When the log was last written or renewed.
     time: Time,
     body: Option<Box<Body>>,
+    /// True if this replica has answered a read or a check since the last renewal. It is not replicated.
+    is_used: Cell<bool>,
 }
 
 // Getters.
 impl Log {
-    pub(super) fn new(id: u64, seq: u64, time: Time) -> Self {
-        Self { id, seq, time, body: None }
+    pub(in crate::cache::logs) fn new(id: u64, seq: u64, time: Time) -> Self {
+        Self { id, seq, time, body: None, is_used: Cell::new(false) }
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -66,6 +52,28 @@ impl Log {
         self.body.as_ref().map_or(0, |body| body.messages.len())
     }
 
+    /// Returns the bytes of all messages.
+    pub(crate) fn bytes(&self) -> usize {
+        self.body.as_ref().map_or(0, |body| body.messages.bytes())
+    }
+
+    pub(crate) fn time(&self) -> Time {
+        self.time
+    }
+
+    pub(crate) fn is_used(&self) -> bool {
+        self.is_used.get()
+    }
+
+    /// Records a read or a check, which spares an empty log at its next eviction.
+    pub(crate) fn note_use(&self) {
+        self.is_used.set(true);
+    }
+
+    pub(in crate::cache::logs) fn past(&self) -> &Past {
+        self.body.as_ref().and_then(|body| body.past.as_deref()).unwrap_or(Past::NONE)
+    }
+
     /// Returns the time of the oldest message, or the log's own if it has none.
     pub(crate) fn oldest_time(&self) -> Time {
         self.entries_from(0).next().map_or(self.time, |entry| entry.time)
@@ -78,8 +86,23 @@ impl Log {
         }
     }
 
-    pub(crate) fn receipt(&self, writer: u64, now: Time) -> Option<&Receipt> {
-        self.body.as_ref()?.receipts.iter().find(|receipt| receipt.writer == writer && now < receipt.deadline)
+    /// Returns the last receipt of each writer, unless it has expired.
+    pub(in crate::cache::logs) fn receipts(&self, now: Time) -> impl Iterator<Item = &Receipt> {
+        self.body.iter().flat_map(|body| &body.receipts).filter(move |receipt| now < receipt.deadline)
+    }
+
+    pub(super) fn head(&self, now: Time) -> Head {
+        let Self { id, seq, time, .. } = *self;
+        let (extent, past) = (self.extent().into_owned(), self.past().clone());
+        Head { id, seq, time, extent, receipts: self.receipts(now).cloned().collect(), past }
+    }
+
+    /// Returns the last messages up to the offset `through`, about `max_bytes` of them.
+    pub(super) fn run_through(&self, through: u64, max_bytes: usize) -> Run {
+        let start = self.body.as_ref().map_or(0, |body| body.messages.start_of_last(max_bytes, through));
+        let after = start.saturating_sub(1).max(self.extent().floor).min(through);
+        let entries = self.entries_from(after + 1).take_while(|entry| entry.offset <= through);
+        Run { after, through, messages: entries.map(|entry| entry.message()).collect() }
     }
 
     /// Returns the entries from `offset` on.
@@ -92,8 +115,10 @@ impl Log {
         self.body.as_ref()?.messages.last_beyond(limits)
     }
 
-    pub(crate) fn page(&self, query: &Query) -> Page {
-        let extent = self.extent().into_owned();
+    /// Answers `query` as if the log had been trimmed to `floor`.
+    pub(crate) fn page(&self, query: &Query, floor: u64, channel_epoch: u64) -> Page {
+        let mut extent = self.extent().into_owned();
+        extent.floor = extent.floor.max(floor);
         let after = query.from.saturating_sub(1).max(extent.floor).min(extent.last);
         let mut through = extent.last;
         let mut messages = Vec::new();
@@ -107,14 +132,16 @@ impl Log {
             }
             messages.push((entry.offset, entry.content()));
         }
-        let starts = query.counts.iter().map(|count| (*count, self.before_last(*count, &extent))).collect();
-        let stamp = self.body.as_ref().map_or(0, |body| body.stamp);
-        Page { extent, stamp, after, through, messages, starts }
+        let before_last = |count: &u64| (*count, self.before_last(*count).max(extent.floor));
+        let starts = query.counts.iter().map(before_last).collect();
+        let channel_epoch = Some(channel_epoch);
+        Page { extent, stamp: self.past().stamp, after, through, messages, starts, channel_epoch }
     }
 
     /// Returns the offset before the last `count` messages.
-    fn before_last(&self, count: u64, extent: &Extent) -> u64 {
-        let len = self.len() as u64;
+    pub(crate) fn before_last(&self, count: u64) -> u64 {
+        let Some(Body { extent, messages, .. }) = self.body.as_deref() else { return 0 };
+        let len = messages.len() as u64;
         let has_every_offset = len == extent.last - extent.floor;
         if count >= len {
             return extent.floor;
@@ -122,8 +149,7 @@ impl Log {
         if has_every_offset || count == 0 {
             return extent.last - count;
         }
-        let first = self.body.as_ref().and_then(|body| body.messages.offset_from_end(count as usize - 1));
-        first.map_or(extent.floor, |offset| offset - 1)
+        messages.offset_from_end(count as usize - 1).map_or(extent.floor, |offset| offset - 1)
     }
 
     /// Returns the memory that the log's own fields refer to.
@@ -133,6 +159,7 @@ impl Log {
                 + body.extent.segments.capacity() * size_of::<Segment>()
                 + body.messages.heap_bytes()
                 + body.receipts.iter().map(Receipt::heap_bytes).sum::<usize>()
+                + body.past.as_deref().map_or(0, Past::heap_bytes)
         })
     }
 
@@ -140,89 +167,176 @@ impl Log {
         let Some(Body { extent, messages, .. }) = self.body.as_deref() else { return Ok(()) };
         let offsets = messages.entries_from(0).map(|entry| entry.offset);
         let offsets = [extent.floor].into_iter().chain(offsets).chain([extent.last.saturating_add(1)]);
-        let covers_floor = extent.segments.first().is_some_and(|segment| segment.first <= extent.floor);
-        if !covers_floor || !offsets.is_sorted_by(|earlier, later| earlier < later) {
+        if !extent.is_sound() || !offsets.is_sorted_by(|earlier, later| earlier < later) {
             return Err(format!("the offsets of the messages do not match {extent:?}"));
         }
         messages.check_invariants()
     }
 }
 
-// Commands.
+// Commands. They ignore what a faulty peer has got wrong, as far as it would break the invariants.
 impl Log {
-    /// Notes that the write `seq` changes the log. Drops the receipts that have expired.
+    /// Creates the log of a snapshot, which still lacks its messages.
+    pub(super) fn from_head(head: &Head) -> Self {
+        let mut log = Self::new(head.id, head.seq, head.time);
+        let past = Some(&head.past).filter(|past| *past != Past::NONE);
+        let needs_body = head.extent != Extent::empty(head.id) || !head.receipts.is_empty() || past.is_some();
+        if needs_body && head.extent.is_sound() {
+            let (extent, receipts) = (head.extent.clone(), head.receipts.as_slice().into());
+            let past = past.cloned().map(Box::new);
+            log.body = Some(Box::new(Body { extent, messages: Messages::default(), receipts, past }));
+        }
+        log
+    }
+
+    /// Adds the messages of a snapshot that precede all of the log's own.
+    pub(super) fn prepend(&mut self, run: &Run) {
+        let Some(Body { extent, messages, .. }) = self.body.as_deref_mut() else { return };
+        let missing = extent.floor + 1..messages.base_offset().unwrap_or(extent.last + 1);
+        if run.is_sound() {
+            messages.prepend(run.messages.iter().filter(|message| missing.contains(&message.offset)));
+        }
+    }
+
+    /// Notes that the write `seq` changes the log. Drops the receipts and the traces that have expired.
     pub(super) fn begin_write(&mut self, seq: u64, now: Time) {
         self.seq = seq;
-        if let Some(body) = &mut self.body
-            && body.receipts.iter().any(|receipt| receipt.deadline <= now)
-        {
+        let Some(body) = &mut self.body else { return };
+        if body.receipts.iter().any(|receipt| receipt.deadline <= now) {
             body.receipts = body.receipts.iter().filter(|receipt| now < receipt.deadline).cloned().collect();
         }
+        if let Some(past) = &mut body.past {
+            past.expire(now);
+        }
     }
 
+    /// Sets the log's time to `time`, if that is later. A use from now on counts as a new one.
     pub(super) fn renew(&mut self, time: Time) {
         self.time = self.time.max(time);
+        self.is_used.set(false);
     }
 
-    /// Adds a message in `epoch`, unless the log has reached its offset.
-    pub(super) fn push(&mut self, epoch: u64, message: &Message) {
-        let Body { extent, messages, .. } = self.body_mut();
-        if message.offset <= extent.last {
-            return;
+    pub(super) fn append(&mut self, addition: &Addition, garbage: &mut Garbage) {
+        let last = addition.end.offset.min(MAX_OFFSET);
+        let body = self.body_mut();
+        for segment in &addition.segments {
+            body.add_segment(*segment, last);
         }
-        if extent.end().epoch != epoch {
-            extent.segments.reserve_exact(1);
-            extent.segments.push(Segment { epoch, first: extent.last + 1 });
+        let mut latest = Time(i64::MIN);
+        for message in addition.messages.iter().filter(|message| message.offset <= last) {
+            body.push(message);
+            latest = latest.max(message.time);
         }
-        extent.last = message.offset;
-        messages.push(message);
-        self.renew(message.time);
+        body.extent.last = body.extent.last.max(last);
+        if let Some(receipt) = &addition.receipt {
+            body.set_receipt(receipt.clone());
+        }
+        for mark in &addition.absorbed {
+            body.past_mut().absorb(*mark);
+        }
+        self.time = self.time.max(latest);
+        self.trim(addition.floor, garbage);
     }
 
-    /// Keeps `receipt` in place of its writer's last one.
-    pub(super) fn set_receipt(&mut self, receipt: Receipt) {
-        let receipts = &mut self.body_mut().receipts;
-        match receipts.iter_mut().find(|known| known.writer == receipt.writer) {
-            Some(known) => *known = receipt,
-            None => *receipts = receipts.iter().cloned().chain([receipt]).collect(),
-        }
-    }
-
-    /// Raises the floor, at most to the last offset. Drops the messages up to it, and the segments before its own.
+    /// Raises the floor, at most to the last offset. Drops the messages up to it, and absorbs the segments before its
+    /// own.
     pub(super) fn trim(&mut self, floor: u64, garbage: &mut Garbage) {
-        let Some(Body { extent, messages, .. }) = self.body.as_deref_mut() else { return };
-        let floor = floor.min(extent.last);
-        if floor <= extent.floor {
+        let Some(body) = self.body.as_deref_mut() else { return };
+        let floor = floor.min(body.extent.last);
+        if floor <= body.extent.floor {
             return;
         }
-        extent.floor = floor;
-        messages.trim(floor, garbage);
-        let earlier = extent.segments.partition_point(|segment| segment.first <= floor).saturating_sub(1);
+        body.extent.floor = floor;
+        body.messages.trim(floor, garbage);
+        let earlier =
+            body.extent.segments.partition_point(|segment| segment.first <= floor).saturating_sub(1);
         if earlier > 0 {
-            extent.segments = extent.segments.split_off(earlier);
+            body.absorb_segments(earlier);
+            body.extent.segments = body.extent.segments.split_off(earlier);
         }
     }
 
-    pub(super) fn remove(&mut self, offset: u64, stamp: u64) {
+    pub(super) fn remove(&mut self, removal: &Removal) {
         let body = self.body_mut();
-        body.messages.remove(offset);
-        body.stamp = stamp;
+        for offset in &removal.offsets {
+            body.messages.remove(*offset);
+        }
+        let past = body.past_mut();
+        past.stamp = removal.stamp.unwrap_or(past.stamp);
+        for trace in &removal.traces {
+            past.add_trace(*trace);
+        }
+        self.time = self.time.max(removal.time);
     }
 
-    /// Drops the messages, and restarts the offsets under `id`, which is also the stamp of this edit. The receipts
-    /// stay, so that a retry brings back no message.
-    pub(super) fn clear(&mut self, id: u64, garbage: &mut Garbage) {
-        self.trim(u64::MAX, garbage);
-        self.id = id;
+    /// The receipts stay, so that a retry brings back no message.
+    pub(super) fn clear(&mut self, restart: &Restart, garbage: &mut Garbage) {
         let body = self.body_mut();
-        body.extent = Extent::empty(id);
-        body.stamp = id;
+        body.absorb_segments(usize::MAX);
+        let old_extent = std::mem::replace(&mut body.extent, Extent::empty(restart.epoch));
+        let mut old_messages = std::mem::take(&mut body.messages);
+        let mut from = 0;
+        for kept in &restart.kept {
+            from = from.max(*kept.start());
+            for entry in old_messages.entries_from(from).take_while(|entry| entry.offset <= *kept.end()) {
+                let mut message = Message { offset: body.extent.last + 1, ..entry.message() };
+                message.content.former.get_or_insert(old_extent.mark_at(entry.offset));
+                body.push(&message);
+                from = entry.offset + 1;
+            }
+        }
+        old_messages.trim(u64::MAX, garbage);
+        let past = body.past_mut();
+        past.clear(restart.clearing);
+        past.stamp = restart.id;
+        self.id = restart.id;
+        self.time = self.time.max(restart.clearing.time);
     }
 
     fn body_mut(&mut self) -> &mut Body {
         self.body.get_or_insert_with(|| {
             let extent = Extent::empty(self.id);
-            Box::new(Body { extent, stamp: 0, messages: Messages::default(), receipts: Box::default() })
+            Box::new(Body { extent, messages: Messages::default(), receipts: Box::default(), past: None })
         })
+    }
+}
+
+impl Body {
+    /// Adds a segment that begins among the offsets from the end of the log up to `last`.
+    fn add_segment(&mut self, segment: Segment, last: u64) {
+        let Extent { segments, last: end, .. } = &mut self.extent;
+        let newest = segments.last().map_or(0, |newest| newest.first);
+        if segment.first == 0 && newest.max(*end) == 0 {
+            *segments = vec![segment];
+        } else if (newest.max(*end) + 1..=last).contains(&segment.first) {
+            segments.reserve_exact(1);
+            segments.push(segment);
+        }
+    }
+
+    fn push(&mut self, message: &Message) {
+        if message.offset > self.extent.last {
+            self.extent.last = message.offset;
+            self.messages.push(message);
+        }
+    }
+
+    /// Keeps `receipt` in place of its writer's last one.
+    fn set_receipt(&mut self, receipt: Receipt) {
+        match self.receipts.iter_mut().find(|known| known.writer == receipt.writer) {
+            Some(known) => *known = receipt,
+            None => self.receipts = self.receipts.iter().cloned().chain([receipt]).collect(),
+        }
+    }
+
+    /// Remembers the first `count` segments, whose messages the other side of a split may still have.
+    fn absorb_segments(&mut self, count: usize) {
+        for end in self.extent.ends().take(count).filter(|end| end.offset > 0) {
+            self.past.get_or_insert_default().absorb(end);
+        }
+    }
+
+    fn past_mut(&mut self) -> &mut Past {
+        self.past.get_or_insert_default()
     }
 }

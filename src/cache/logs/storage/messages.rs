@@ -6,7 +6,8 @@
 use std::collections::VecDeque;
 
 use super::block::{Block, Entry};
-use super::{Message, Time};
+use crate::cache::logs::Time;
+use crate::cache::logs::operation::{ITEM_BYTES, Message};
 
 /// The unused capacity that a block may keep once it gets no more entries.
 const FULL_BLOCK_SLACK: usize = 64;
@@ -21,32 +22,18 @@ pub(crate) struct Limits {
 }
 
 /// The blocks that no log needs any more. Freeing those of a large log at once would take milliseconds.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Garbage {
-    blocks: Vec<Block>,
-    capacity: usize,
-}
+#[derive(Debug, Default)]
+pub(super) struct Garbage(Vec<Block>);
 
 impl Garbage {
     pub(super) fn is_empty(&self) -> bool {
-        self.blocks.is_empty()
-    }
-
-    pub(super) fn heap_bytes(&self) -> usize {
-        self.capacity + self.blocks.capacity() * size_of::<Block>()
-    }
-
-    fn push(&mut self, block: Block) {
-        self.capacity += block.capacity();
-        self.blocks.push(block);
+        self.0.is_empty()
     }
 
     pub(super) fn free(&mut self, blocks: usize) {
-        for block in self.blocks.drain(self.blocks.len().saturating_sub(blocks)..) {
-            self.capacity -= block.capacity();
-        }
-        if self.blocks.is_empty() {
-            self.blocks = Vec::new();
+        self.0.truncate(self.0.len().saturating_sub(blocks));
+        if self.0.is_empty() {
+            self.0 = Vec::new();
         }
     }
 }
@@ -74,7 +61,7 @@ impl Totals {
 }
 
 /// Methods are getters and commands.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct Messages {
     blocks: VecDeque<Block>,
     totals: Totals,
@@ -86,14 +73,39 @@ impl Messages {
         self.totals.len
     }
 
+    /// Returns the sum of [`Entry::bytes`].
+    pub(super) fn bytes(&self) -> usize {
+        self.totals.bytes
+    }
+
     pub(super) fn heap_bytes(&self) -> usize {
         self.totals.capacity + self.blocks.capacity() * size_of::<Block>()
+    }
+
+    /// Returns an offset that is not above any that the log has had in its first block.
+    pub(super) fn base_offset(&self) -> Option<u64> {
+        self.blocks.front().map(Block::base_offset)
     }
 
     /// Returns the entries from `offset` on.
     pub(super) fn entries_from(&self, offset: u64) -> impl Iterator<Item = Entry<'_>> {
         let blocks = self.blocks.range(self.index_of(offset)..);
         blocks.flat_map(Block::entries).skip_while(move |entry| entry.offset < offset)
+    }
+
+    /// Returns an offset from which the entries up to `through` take about `max_bytes`, and at least one block.
+    pub(super) fn start_of_last(&self, max_bytes: usize, through: u64) -> u64 {
+        let mut bytes = 0;
+        let mut start = 0;
+        for block in self.blocks.iter().take(self.index_of(through) + 1).rev() {
+            let is_first = bytes == 0;
+            bytes += block.bytes() + block.len() * ITEM_BYTES;
+            if bytes > max_bytes && !is_first {
+                return start;
+            }
+            start = block.base_offset();
+        }
+        0
     }
 
     /// Returns the offset of the message that `later` messages follow.
@@ -117,8 +129,7 @@ impl Messages {
             let mut after = rest;
             after.subtract(block);
             let is_too_large = after.len > limits.messages || after.bytes > limits.bytes;
-            let has_expired = next.entries().next().is_some_and(|entry| entry.time <= limits.expired);
-            if !is_too_large && !has_expired {
+            if !is_too_large && block.latest().max(next.latest()) > limits.expired {
                 break;
             }
             rest = after;
@@ -177,11 +188,26 @@ impl Messages {
         self.blocks.push_back(block);
     }
 
+    /// Adds messages in ascending order, whose offsets are below all others.
+    pub(super) fn prepend<'a>(&mut self, messages: impl Iterator<Item = &'a Message>) {
+        let mut earlier = Self::default();
+        messages.for_each(|message| earlier.push(message));
+        earlier.release(earlier.blocks.len().saturating_sub(1), FULL_BLOCK_SLACK);
+        if self.blocks.is_empty() {
+            *self = earlier;
+            return;
+        }
+        for block in earlier.blocks.into_iter().rev() {
+            self.totals.add(&block);
+            self.blocks.push_front(block);
+        }
+    }
+
     /// Drops the messages up to and including the offset `floor`.
     pub(super) fn trim(&mut self, floor: u64, garbage: &mut Garbage) {
         for block in self.blocks.drain(..self.index_of(floor)) {
             self.totals.subtract(&block);
-            garbage.push(block);
+            garbage.0.push(block);
         }
         self.change(0, |block| block.trim(floor));
         self.release(0, self.totals.capacity / 3);

@@ -167,7 +167,8 @@ impl Pending {
             Command::Read(_) => false,
             // An append to a message history needs no expiry: the merge after a split recognizes one that both sides
             // have executed.
-            Command::Write(WriteCommand::Log(log)) => log.is_edit(),
+            Command::Write(WriteCommand::LegacyLog(log)) => log.is_edit(),
+            Command::Write(WriteCommand::Log(command)) => command.is_edit(),
             Command::Write(_) => true,
         };
         if !overwrites || !self.is_repeatable(shared) {

@@ -388,7 +388,7 @@ impl Calls {
         let Some(pending) = self.pending.get_mut(id) else { return };
         let partition = pending.partition;
         let AttemptExpiry { repeatable_from, expires_us } = pending.expiry_of(&to, now, shared);
-        pending.doubts.handle_attempt(again);
+        pending.begin_attempt(again);
         pending.send_count = pending.send_count.saturating_add(1);
         let command = pending.operation.clone();
         let options = pending.forward_options(now, again);
@@ -450,7 +450,7 @@ impl Calls {
     /// Starts a write on the local primary, the replica at `index`.
     fn write_locally(&mut self, id: u64, index: usize, now: Duration, shared: &mut Shared) {
         let Some(pending) = self.pending.get_mut(id) else { return };
-        pending.doubts.handle_attempt(false);
+        pending.begin_attempt(false);
         let Command::Write(mut op) = pending.operation.clone() else { return };
         let Options { write_mode: mode, deadline, .. } = pending.options;
         let writer =

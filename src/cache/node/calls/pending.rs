@@ -273,6 +273,15 @@ impl Pending {
         }
     }
 
+    /// Records a new attempt. `is_resend` is `true` if it goes to the doubted peer, which deduplicates it.
+    #[inline]
+    pub(super) fn begin_attempt(&mut self, is_resend: bool) {
+        self.doubts.handle_attempt(is_resend);
+        if self.doubts.is_repeated() {
+            self.operation.mark_repeated();
+        }
+    }
+
     /// Returns `true` if this is a write that some node may have executed.
     pub(super) fn may_have_written(&self) -> bool {
         let has_begun = self.doubts.has_lost_response() || self.doubts.unconfirmed().is_some();

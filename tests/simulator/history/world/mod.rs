@@ -62,6 +62,8 @@ pub(super) enum Scenario {
     AllCutOff,
     /// Two to four new nodes form a cluster of their own, and then meet this one. Even seeds have `require_majority`.
     Newcomers,
+    /// Like `RequiredMajority`, but an operator calls `accept_loss` on the smaller side.
+    AcceptedLoss,
 }
 
 impl Scenario {
@@ -73,6 +75,7 @@ impl Scenario {
                 | Self::RequiredMajority
                 | Self::EditsInSplits
                 | Self::AllCutOff
+                | Self::AcceptedLoss
         )
     }
 
@@ -136,7 +139,7 @@ struct World {
     disturbed: Cell<Duration>,
     /// True while faults overlap, so that a process may stop with the last replica of a message.
     may_lose: Cell<bool>,
-    /// True once a node of `NewNames` has been cut off.
+    /// True once a node of `NewNames` has been cut off, or a loss has been accepted.
     may_move: Cell<bool>,
     /// Every history that was opened, for its counters.
     opened: RefCell<Vec<History>>,
@@ -167,7 +170,7 @@ pub(super) fn run(
             Scenario::CrashInMerge => 4 + dice.below(2),
             _ => 3 + dice.below(3),
         };
-        let is_strict = scenario == Scenario::RequiredMajority
+        let is_strict = matches!(scenario, Scenario::RequiredMajority | Scenario::AcceptedLoss)
             || (scenario == Scenario::Newcomers && seed.is_multiple_of(2));
         let require_majority = majority_of(seed, is_strict);
         let retains_all =
@@ -454,6 +457,7 @@ impl World {
                 | Scenario::CrashInMerge
                 | Scenario::RequiredMajority
                 | Scenario::AllCutOff
+                | Scenario::AcceptedLoss
                 | Scenario::EditsInSplits => {
                     return self.split_and_heal(dice, is_last).await;
                 }

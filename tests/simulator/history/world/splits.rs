@@ -7,7 +7,13 @@ impl World {
     pub(super) async fn split_and_heal(&self, dice: &mut Dice, is_last: bool) -> Result<(), String> {
         self.hurry(Duration::from_millis(1100));
         sleep(Duration::from_secs(1)).await;
-        self.split(dice);
+        let cut_off = self.split(dice);
+        if self.scenario == Scenario::AcceptedLoss {
+            sleep(Duration::from_secs(3) + dice.millis(12_000)).await;
+            self.disturb(format!("accept the loss on {}", NAMES[cut_off]));
+            self.may_move.set(true);
+            self.nodes.borrow()[cut_off].as_ref().unwrap().0.accept_loss();
+        }
         // After 30 s, a side continues the groups of which it has no replica.
         let beyond_grace = if dice.below(4) == 0 { Duration::from_secs(32) } else { Duration::ZERO };
         sleep(Duration::from_secs(3) + beyond_grace + dice.millis(8000)).await;
@@ -34,8 +40,8 @@ impl World {
         self.busy_until.set(self.began.elapsed() + time);
     }
 
-    /// Cuts the cluster into two sides or more.
-    fn split(&self, dice: &mut Dice) {
+    /// Cuts the cluster into two sides or more. Returns a node that it has split off.
+    fn split(&self, dice: &mut Dice) -> usize {
         let mut rest = NAMES[..self.size()].to_vec();
         let sizes = match self.scenario {
             // Each side has two replicas of its messages, so that one crash excuses no loss.
@@ -47,5 +53,6 @@ impl World {
         for size in sizes {
             self.separate(&(0..size).map(|_| rest.remove(dice.below(rest.len()))).collect::<Vec<_>>());
         }
+        NAMES.iter().position(|name| !rest.contains(name)).unwrap()
     }
 }

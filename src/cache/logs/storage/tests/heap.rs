@@ -33,15 +33,19 @@ impl Filler {
             let messages =
                 vec![Message { offset, time: time_of(offset), id, key_deadline, content: content.clone() }];
             let end = Mark { epoch: 7, offset };
-            let receipt = Some(Receipt {
-                writer: offset % 3,
-                number: self.seq,
-                deadline: NEVER,
-                end,
-                duplicates: None,
-            });
+            let receipt =
+                Some(Receipt { writer: offset % 3, number: self.seq, deadline: NEVER, end, skipped: None });
             let floor = self.max_messages.map_or(0, |max| offset.saturating_sub(max));
-            self.apply(&Operation::Append { log: log.clone(), epoch: 7, messages, receipt, floor });
+            let (log, segments, absorbed) = (log.clone(), Vec::new(), Vec::new());
+            self.apply(&Operation::Append(Addition {
+                log,
+                segments,
+                messages,
+                end,
+                floor,
+                receipt,
+                absorbed,
+            }));
         }
     }
 
@@ -49,7 +53,7 @@ impl Filler {
     fn heap_of(mut self, rooms: u64, count: u64, payload_len: usize) -> u64 {
         let heap =
             measure(|| (0..rooms).for_each(|room| self.fill(&format!("room:{room}"), count, payload_len)));
-        let (heap, estimate) = (heap.bytes_current as u64, self.logs.heap_bytes() as u64);
+        let (heap, estimate) = (heap.bytes_current as u64, self.logs.heap_bytes());
         assert!(
             estimate.abs_diff(heap) <= heap * 8 / 100,
             "{heap} bytes in rooms of {count} count as {estimate}"

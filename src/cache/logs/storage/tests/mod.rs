@@ -1,9 +1,8 @@
 use bytes::Bytes;
 
-use super::log::Receipt;
-use super::messages::Limits;
 use super::*;
-use crate::cache::logs::{Content, Headers};
+use crate::cache::logs::operation::{Addition, Message, Receipt, Removal, Restart};
+use crate::cache::logs::{Content, Headers, Mark, MessageId, Segment};
 
 mod heap;
 mod model;

@@ -1,9 +1,13 @@
 //! Compares the logs with plain lists of messages, after each of many random operations.
+//! Meanwhile, another replica receives them as a snapshot.
+
+use std::collections::VecDeque;
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::cache::logs::{BATCH_BYTES, BATCH_LEN, Query};
+use crate::cache::logs::past::Clearing;
+use crate::cache::logs::{BATCH_BYTES, BATCH_LEN, Query, Skip};
 
 const NAMES: [&str; 3] = ["a", "b", "a name that is too long to be stored inline"];
 
@@ -41,7 +45,8 @@ impl Expected {
     }
 
     fn check_page(&self, log: &Log, from: u64, limit: u64, count: u64) {
-        let page = log.page(&Query { from, limit, counts: [count].into() });
+        let page = log.page(&Query { from, limit, counts: [count].into() }, 0, 0);
+        assert!(page.is_sound());
         assert_eq!((page.extent.floor, page.extent.last, page.stamp), (self.floor, self.last(), self.stamp));
         for offset in self.floor..=self.last() {
             assert_eq!(page.extent.mark_at(offset).epoch, self.epochs[offset as usize]);
@@ -81,6 +86,36 @@ struct Model {
     now: i64,
 }
 
+fn clear(log: Group, id: u64, time: Time) -> Operation {
+    Operation::Clear(Restart { log, id, epoch: id, clearing: Clearing { id, time }, kept: Vec::new() })
+}
+
+/// A replica that receives a snapshot. The stream of operations can lag behind the chunks, but never leads them.
+struct Receiver {
+    logs: Logs,
+    snapshot: Transfer,
+    unsent: VecDeque<(Operation, u64)>,
+}
+
+impl Receiver {
+    fn take_operations(&mut self, count: usize, now: Time) {
+        for (operation, seq) in self.unsent.drain(..count.min(self.unsent.len())) {
+            self.logs.apply(&operation, seq, now);
+        }
+    }
+
+    fn take_chunk(&mut self, source: &Logs, max_bytes: usize, now: Time) {
+        let pieces = self.snapshot.next_chunk(source, max_bytes, now);
+        let encoded = postcard::to_stdvec(&pieces).unwrap();
+        assert!(encoded.len() <= 2 + pieces.iter().map(Piece::wire_len).sum::<usize>());
+        assert!(encoded.len() <= max_bytes + 2 || pieces.len() == 1, "{} bytes in a chunk", encoded.len());
+        postcard::from_bytes::<Vec<Piece>>(&encoded)
+            .unwrap()
+            .iter()
+            .for_each(|piece| self.logs.install(piece));
+    }
+}
+
 impl Model {
     fn message(&self, offset: u64, variety: u64) -> Message {
         let len = [0, 1, 21, 100, 100, 100, 700, 3000, 5000][variety as usize % 9];
@@ -99,7 +134,7 @@ impl Model {
         let (seq, time) = (self.seq, Time(self.now));
         let Some(mut expected) = self.expected.remove(&log) else {
             if kind.is_multiple_of(2) {
-                return Operation::Clear { log, id: seq, time };
+                return clear(log, seq, time);
             }
             let new = Expected { id: seq, seq, time: time.0, epochs: vec![seq], ..Expected::default() };
             self.expected.insert(log.clone(), new);
@@ -113,7 +148,7 @@ impl Model {
                 let receipts = expected.receipts;
                 expected =
                     Expected { id: seq, seq, stamp: seq, epochs: vec![seq], receipts, ..Expected::default() };
-                Operation::Clear { log, id: seq, time }
+                clear(log, seq, time)
             }
             2 => Operation::Trim(vec![(log, Trim::Renew(time))]),
             3..7 => {
@@ -124,7 +159,13 @@ impl Model {
             7..20 => {
                 expected.messages.retain(|message| message.offset != offset);
                 expected.stamp = seq;
-                Operation::Remove { log, offset, stamp: seq, time }
+                Operation::Remove(Removal {
+                    log,
+                    offsets: vec![offset],
+                    traces: Vec::new(),
+                    stamp: Some(seq),
+                    time,
+                })
             }
             _ => self.append(log, &mut expected, kind, number),
         };
@@ -135,6 +176,8 @@ impl Model {
 
     fn append(&mut self, log: Group, expected: &mut Expected, kind: u8, number: u64) -> Operation {
         let epoch = if kind == 20 { self.seq } else { expected.epochs[expected.last() as usize] };
+        let is_new_epoch = epoch != expected.epochs[expected.last() as usize];
+        let segments = Vec::from_iter(is_new_epoch.then_some(Segment { epoch, first: expected.last() + 1 }));
         let mut messages = Vec::new();
         for index in 0..if kind == 21 { 300 } else { 1 + number % 8 } {
             // A merge leaves out the offsets of removed messages.
@@ -150,10 +193,19 @@ impl Model {
         let floor = if kind == 23 { expected.last().saturating_sub(number % 50) } else { 0 };
         expected.trim(floor);
         let (writer, end) = (number % 3, Mark { epoch, offset: expected.last() });
-        let duplicates = number.is_multiple_of(5).then(|| Box::new([(1, end)].into_iter().collect()));
-        let receipt = Receipt { writer, number: self.seq, deadline: Time(self.now + 500), end, duplicates };
+        let skipped =
+            number.is_multiple_of(5).then(|| Box::new([(1, Skip::TooManyKeys)].into_iter().collect()));
+        let receipt = Receipt { writer, number: self.seq, deadline: Time(self.now + 500), end, skipped };
         expected.receipts.insert(writer, receipt.clone());
-        Operation::Append { log, epoch, messages, receipt: Some(receipt), floor }
+        Operation::Append(Addition {
+            log,
+            segments,
+            messages,
+            end,
+            floor,
+            receipt: Some(receipt),
+            absorbed: Vec::new(),
+        })
     }
 
     fn check_log(&self, name: &Group, number: u64) {
@@ -173,7 +225,7 @@ impl Model {
         ))));
         for writer in 0..3 {
             assert_eq!(
-                log.receipt(writer, now),
+                log.receipts(now).find(|receipt| receipt.writer == writer),
                 expected.receipts.get(&writer).filter(|it| now < it.deadline)
             );
         }
@@ -193,9 +245,12 @@ impl Model {
     fn check_partition(&self) {
         self.logs.check_invariants().unwrap();
         for (id, (mark, deadline)) in &self.keys {
-            assert_eq!(self.logs.keys().get(*id, Time(self.now)), (self.now < deadline.0).then_some(*mark));
+            assert_eq!(
+                self.logs.keys().get(*id, Time(self.now)).map(|key| key.mark),
+                (self.now < deadline.0).then_some(*mark)
+            );
         }
-        let class_of = |name: &Group, log: &Log| measure(name, log).1.next_class();
+        let class_of = |name: &Group, log: &Log| measure(name, log).rank.next_class();
         let mut oldest = BTreeMap::new();
         for (name, log) in &self.logs.logs {
             let time = oldest.entry(class_of(name, log)).or_insert(NEVER);
@@ -203,7 +258,8 @@ impl Model {
         }
         assert!(
             self.logs
-                .oldest_by_class()
+                .classes()
+                .filter_map(|mut class| class.next())
                 .map(|(name, log)| (class_of(name, log), log.oldest_time()))
                 .eq(oldest)
         );
@@ -217,17 +273,38 @@ proptest! {
     fn the_logs_equal_their_lists(steps in prop::collection::vec((0..3usize, 0..48u8, 0..1u64 << 32), 1..250)) {
         // The first messages are older than the node.
         let mut model = Model { now: -3000, ..Model::default() };
-        for (name, kind, number) in steps {
+        let mut receiver = None;
+        let snapshot_at = steps.len() / 2;
+        for (step, (name, kind, number)) in steps.into_iter().enumerate() {
             let name = Group::from(NAMES[name]);
             model.seq += 1;
             model.now += (number % 97) as i64;
+            let now = Time(model.now);
             let operation = model.draw(name.clone(), kind, number);
-            model.logs.apply(&operation, model.seq, Time(model.now));
+            model.logs.apply(&operation, model.seq, now);
             if number.is_multiple_of(10) {
-                model.logs.release_step(Time(model.now));
+                model.logs.release_step(now);
             }
             model.check_log(&name, number);
             model.check_partition();
+            if step == snapshot_at {
+                let (logs, snapshot, unsent) = (Logs::default(), Transfer::snapshot(), VecDeque::new());
+                receiver = Some(Receiver { logs, snapshot, unsent });
+            } else if let Some(receiver) = &mut receiver {
+                receiver.unsent.push_back((operation, model.seq));
+                receiver.take_operations(number as usize % 7 / 2, now);
+                if number.is_multiple_of(3) {
+                    receiver.take_chunk(&model.logs, 1024 << (number % 5), now);
+                }
+            }
         }
+        let (mut receiver, now) = (receiver.unwrap(), Time(model.now));
+        while !receiver.snapshot.is_finished() {
+            receiver.take_chunk(&model.logs, 4096, now);
+        }
+        receiver.take_operations(usize::MAX, now);
+        model.logs = receiver.logs;
+        NAMES.iter().for_each(|name| model.check_log(&Group::from(*name), 7));
+        model.check_partition();
     }
 }

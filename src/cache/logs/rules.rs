@@ -31,6 +31,8 @@ pub enum MergeMutation {
     IgnoreClears,
     /// A retry that is stored without its provenance is not recognized by its payload.
     IgnorePayloads,
+    /// A partition keeps its generation, even if another side may continue it too.
+    KeepGeneration,
 }
 
 rules!(pub(crate) struct MergeRules for MergeMutation);
