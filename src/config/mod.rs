@@ -219,6 +219,9 @@ pub struct Config {
     pub accept_replacements: bool,
     #[serde(skip)]
     is_tombstone_ttl_set: IsSet,
+    /// True if the peers are to take this node for one of release 0.2.0. Only tests set it.
+    #[serde(skip)]
+    pub(crate) poses_as_older: bool,
 }
 
 output::serialize_options! {
@@ -242,7 +245,7 @@ output::serialize_options! {
         accept_replacements,
     },
     unset: min_nodes,
-    skip: is_tombstone_ttl_set
+    skip: is_tombstone_ttl_set, poses_as_older
 }
 
 impl Default for Config {
@@ -267,6 +270,7 @@ impl Default for Config {
             zone: None,
             accept_replacements: false,
             is_tombstone_ttl_set: IsSet(false),
+            poses_as_older: false,
         }
     }
 }

@@ -206,8 +206,9 @@ fn introduction(driver: &Driver, to: &Peer, begins_session: bool) -> Bytes {
     let left_out = driver.gaps.left_out(driver, to);
     let mut layers = driver.extensions().filter(|_| begins_session);
     let removals = layers.find_map(|layer| layer.missed_removals(driver, to)).unwrap_or_default();
-    Introduction { capabilities: Capabilities::current(), zone: driver.zone.clone(), left_out, removals }
-        .encode()
+    let capabilities =
+        if driver.config.poses_as_older { Capabilities::OLDER } else { Capabilities::current() };
+    Introduction { capabilities, zone: driver.zone.clone(), left_out, removals }.encode()
 }
 
 fn size_limits(config: &Config) -> SizeLimits {

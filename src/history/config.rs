@@ -80,8 +80,7 @@ pub struct HistoryConfig {
     pub(crate) rules: Rules,
     #[serde(skip)]
     pub(crate) merge_rules: MergeRules,
-    /// True to keep the logs in `cache::logs`, and not as records. Only tests set it, because no records can be imported
-    /// yet.
+    /// True to move the logs from records to `cache::logs` once no node of release 0.2.0 is left. Only tests set it.
     #[serde(skip)]
     pub(crate) has_own_storage: bool,
     #[serde(skip)]

@@ -59,7 +59,7 @@ impl Walk {
                 return Ok(Some((names, self)));
             }
             self.partition += 1;
-            self.listing = cache.begin_listing();
+            self.listing = Listing::new();
         }
         Ok(None)
     }
@@ -67,7 +67,7 @@ impl Walk {
 
 impl HistoryGroups {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
-        let walk = Walk { partition: 0, listing: shared.cache.begin_listing(), shared };
+        let walk = Walk { partition: 0, listing: Listing::new(), shared };
         Self { names: Vec::new().into_iter(), fetch: Some(Box::pin(walk.fetch())) }
     }
 

@@ -200,7 +200,7 @@
 //! cannot tell what has changed: in a new epoch, after an eviction in its partition, or after writes to more than about
 //! 150 of the partition's groups since the last check.
 
-// `cache::legacy_log` stores the messages, `publisher` appends and broadcasts them, and `follower` runs
+// `cache::legacy_log` or `cache::logs` stores the messages, `publisher` appends and broadcasts them, and `follower` runs
 // one sans-IO `feed` per group, which each subscription reads with its own `cursor`. After a network split,
 // `sweeper` starts the merges. `checker` finds the feeds that have missed something, `edits` removes
 // messages, `pages` and `excerpt` read ranges of them, and `groups` lists the groups. `buffers` limits the memory of all feeds,

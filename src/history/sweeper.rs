@@ -1,6 +1,6 @@
 //! The task that merges the groups which both sides of a network split have written, so that no reader or
 //! publisher is needed for it. The cache itself merges the logs that are not kept as records, and the task then only tells
-//! their followers.
+//! their followers. It also imports the groups that are still records once a partition has its own storage for logs.
 //!
 //! It searches the partitions that this node serves after each change of the cache's status, and then at
 //! growing intervals. The work is recorded in the cache alone, so the next primary finds what a crash leaves.

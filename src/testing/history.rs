@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::Config;
 pub use crate::cache::logs::MergeMutation;
 use crate::cache::logs::MergeRules;
 pub use crate::history::rules::Mutation;
@@ -33,11 +34,24 @@ pub fn has_own_storage() -> bool {
     HistoryConfig::default().has_own_storage
 }
 
-/// Returns `config` for a history with its own storage, or with records. All nodes must agree.
+/// Returns `config` for a history that moves to its own storage, or that stays with records.
 #[must_use]
 pub fn with_own_storage(mut config: HistoryConfig, has_own_storage: bool) -> HistoryConfig {
     config.has_own_storage = has_own_storage;
     config
+}
+
+/// Returns `config` for a node that its peers take for one of release 0.2.0. Open its histories with records.
+#[must_use]
+pub fn posing_as_older(mut config: Config) -> Config {
+    config.poses_as_older = true;
+    config
+}
+
+/// Returns the number of records that this node still keeps for the logs of `history`.
+#[must_use]
+pub fn record_count(history: &History) -> u64 {
+    history.cache().log_record_count()
 }
 
 /// Returns the epoch under which a client of Centrifugo's protocol gets `message`.

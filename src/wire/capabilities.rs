@@ -73,6 +73,9 @@ const NAMES: [(u32, &str); 34] = [
 pub struct Capabilities(u64);
 
 impl Capabilities {
+    /// Those of release 0.2.0, without `presence`.
+    pub(crate) const OLDER: Self = Self(REQUIRED);
+
     /// Returns the capabilities of this release.
     pub fn current() -> Self {
         Self(REQUIRED | (1 << RELEASE_0_3) | (u64::from(cfg!(feature = "presence")) << PRESENCE))

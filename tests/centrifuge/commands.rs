@@ -77,7 +77,7 @@ async fn a_refused_command_has_its_code() {
 #[tokio::test(start_paused = true)]
 async fn history_returns_the_logs_end_and_the_retained_messages_of_a_range() {
     let server = Server::alone_with(HistoryConfig::new("h").max_messages(4), SocketOptions::default()).await;
-    let epoch = &*epoch_of(server.store("stored", 1..=6).await);
+    let epoch = &*server.store_in_epoch("stored", 1..=6).await;
     let cases: [(_, _, _, Result<&[u64], _>); 14] = [
         (0, None, false, Ok(&[])),
         (-1, None, false, Ok(&[3, 4, 5, 6])),

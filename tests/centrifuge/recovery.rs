@@ -56,7 +56,7 @@ async fn the_first_message_causes_no_renewal_and_a_reconnect_elsewhere_recovers(
 #[tokio::test(start_paused = true)]
 async fn only_a_retained_position_of_this_log_recovers() {
     let server = Server::alone_with(HistoryConfig::new("h").max_messages(4), SocketOptions::default()).await;
-    let epoch = &*epoch_of(server.store("stored", 1..=6).await);
+    let epoch = &*server.store_in_epoch("stored", 1..=6).await;
     let cases: [(&str, u64, Option<&[u64]>); 10] = [
         (epoch, 2, Some(&[3, 4, 5, 6])),
         (epoch, 6, Some(&[])),
@@ -218,7 +218,8 @@ async fn a_rollout_and_a_crash_lose_and_repeat_nothing() {
     b.node.shutdown().await;
     store_in_all(&d, &live, 3).await;
     let second = all_events(&mut live).await;
-    assert!(first.contains(&"1, recovered, 2".into()) && second.contains(&"recovered, 3".into()));
+    let renewals = [first.contains(&"1, recovered, 2".into()), second.contains(&"recovered, 3".into())];
+    assert_eq!(renewals, [!muster_router::testing::history::has_own_storage(); 2]);
     for (first, second) in first.iter().zip(second) {
         assert_eq!(format!("{first}, {second}").replace("recovered, ", ""), "1, 2, 3");
     }

@@ -24,14 +24,14 @@ async fn change_epochs(network: &Network) -> Server {
 async fn a_message_of_a_new_epoch_waits_for_a_subscribe_that_announces_it() {
     let network = Network::new();
     let a = Server::join(&network, "a").await;
-    let old = epoch_of(a.store("stored", [1]).await);
+    let old = a.store_in_epoch("stored", [1]).await;
     let mut follower = Follower::start(&a, Protobuf, "stored").await;
     let mut silent = Sdk::subscribed(&a, Json, "bob", "stored").await;
     let mut server_side = Sdk::connect(&a, Json, "eve sub=stored").await;
     let b = change_epochs(&network).await;
     assert_eq!(follower.events().await, "");
 
-    let new = epoch_of(b.store("stored", 2..=3).await);
+    let new = b.store_in_epoch("stored", 2..=3).await;
     let start = Instant::now();
     assert_ne!(old, new);
     assert_eq!(follower.events().await, "recovered, 2, 3");
@@ -65,9 +65,9 @@ async fn a_recovery_announces_the_epoch_in_which_its_first_page_ends() {
     let network = Network::new();
     let a = Server::join(&network, "a").await;
     let mut follower = Follower::start(&a, Json, "stored").await;
-    let old = epoch_of(a.store("stored", 1..=310).await);
+    let old = a.store_in_epoch("stored", 1..=310).await;
     let b = change_epochs(&network).await;
-    let new = epoch_of(b.store("stored", [311]).await);
+    let new = b.store_in_epoch("stored", [311]).await;
     follower.reconnect(&b, Json).await;
     assert_eq!(follower.request["epoch"], old);
     let events = follower.events().await;

@@ -190,8 +190,3 @@ pub(crate) fn offsets(result: &Value) -> Vec<u64> {
     let checked = publications.inspect(|publication| assert_eq!(publication["data"], publication["offset"]));
     checked.map(|publication| publication["offset"].as_u64().unwrap()).collect()
 }
-
-/// Returns an epoch as the protocol writes it.
-pub(crate) fn epoch_of(position: muster_router::history::Position) -> String {
-    format!("{:016x}", position.epoch())
-}

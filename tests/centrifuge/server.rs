@@ -7,7 +7,8 @@ use axum::Router;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_router::centrifuge::*;
-use muster_router::history::{History, HistoryConfig, Position};
+use muster_router::history::{History, HistoryConfig, Position, Start};
+use muster_router::testing::history::channel_epoch;
 use muster_router::transport::memory::Network;
 use muster_router::websocket::{HandlerError, Refusal, SocketOptions, Sockets};
 use muster_router::{Access, Muster};
@@ -160,6 +161,17 @@ impl Server {
     pub(crate) async fn store(&self, channel: &str, numbers: impl IntoIterator<Item = u64>) -> Position {
         let calls = numbers.into_iter().map(|number| self.history.publish(channel, number.to_string()));
         join_all(calls).await.into_iter().map(Result::unwrap).last().unwrap()
+    }
+
+    /// Like [`Server::store`], but returns the last message's epoch, as the protocol writes it.
+    pub(crate) async fn store_in_epoch(
+        &self,
+        channel: &str,
+        numbers: impl IntoIterator<Item = u64>,
+    ) -> String {
+        self.store(channel, numbers).await;
+        let page = self.history.read(channel, Start::Last(1), 1).await.unwrap();
+        format!("{:016x}", channel_epoch(&page.messages[0]))
     }
 
     /// Sends an HTTP request on a new connection that buffers `buffer` bytes. Returns the head of the response.

@@ -70,8 +70,8 @@ async fn a_publish_reaches_other_nodes_and_its_key_holds_for_each_stored_channel
     };
     assert_eq!([repeat, unknown], [&first, &error(102, "unknown channel")]);
     assert_eq!([&plain["error"]["code"], &second["result"]["offset"]], [108, 1]);
-    let next = b.store("stored:a", [3]).await;
-    assert_eq!(first, json!({ "result": { "offset": 1, "epoch": epoch_of(next) } }));
+    let epoch = b.store_in_epoch("stored:a", [3]).await;
+    assert_eq!(first, json!({ "result": { "offset": 1, "epoch": epoch } }));
     assert_eq!(sdk.events().await, "1, 3");
     assert_eq!([a.take_asked(), b.take_asked()].concat(), [""; 0]);
 }
@@ -85,7 +85,7 @@ async fn presence_and_history_have_all_their_fields_even_if_empty() {
     let empty = result("history").await;
 
     let (mut sdk, info) = described(&server, Protobuf, "listed").await;
-    let epoch = epoch_of(server.store("listed", 1..=3).await);
+    let epoch = server.store_in_epoch("listed", 1..=3).await;
     assert_eq!(empty, json!({ "publications": [], "epoch": epoch, "offset": 0 }));
     assert_eq!(result("presence").await, json!({ "presence": { info["client"].as_str().unwrap(): info } }));
     assert_eq!(result("presence_stats").await, json!({ "num_clients": 1, "num_users": 1 }));

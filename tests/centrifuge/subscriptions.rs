@@ -20,7 +20,7 @@ async fn a_subscription_begins_with_its_reply_and_ends_with_the_unsubscribe() {
     for encoding in ENCODINGS {
         let mut sdk = Sdk::connect(&a, encoding, "ada").await;
         let channel = &format!("stored:{encoding:?}");
-        let epoch = epoch_of(b.store(channel, 1..=2).await);
+        let epoch = b.store_in_epoch(channel, 1..=2).await;
         let expected = json!({ "recoverable": true, "positioned": true, "epoch": epoch, "offset": 2 });
         assert_eq!(sdk.call_on("subscribe", channel).await, Ok(expected));
         assert_eq!(sdk.call_on("subscribe", channel).await, Err(105));
@@ -146,7 +146,7 @@ async fn server_side_subscriptions_recover_and_only_those_beyond_the_identity_ar
     let server = Server::alone().await;
     for encoding in ENCODINGS {
         let channel = &format!("stored:{encoding:?}");
-        let epoch = epoch_of(server.store(channel, 1..=3).await);
+        let epoch = server.store_in_epoch(channel, 1..=3).await;
         // A lost position does not fail the connect, even with the flag.
         let subs = json!({
             channel: { "recover": true, "epoch": epoch, "offset": 1 },

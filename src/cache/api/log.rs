@@ -4,6 +4,7 @@
 //! they convert the commands and the results; see `legacy_log`.
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -20,16 +21,30 @@ use crate::cache::operation::{self, Options, Outcome, ReadCommand, Reply, WriteC
 use crate::cache::{CacheError, PartitionId, Version};
 use crate::types::Group;
 
-/// The result of a command, or `None` if the log is kept as records and must be merged first.
+/// The result of a command, or `None` if the log is kept as records and must be merged or imported first.
 pub(crate) type LogResult<T> = Result<Option<T>, CacheError>;
 
-/// The progress of a listing of one partition's logs.
+/// The progress of a listing of one partition's logs. Those in records come first, because an import moves them to the
+/// others.
 #[derive(Debug)]
-pub(crate) enum Listing {
+pub(crate) struct Listing {
+    stage: Stage,
+    /// The logs that were listed as records, and may have been imported since.
+    listed: BTreeSet<Group>,
+}
+
+#[derive(Debug)]
+enum Stage {
+    Records(legacy_log::Listing),
     /// The next page begins after this name.
     After(Option<Group>),
-    Records(legacy_log::Listing),
     Finished,
+}
+
+impl Listing {
+    pub(crate) fn new() -> Self {
+        Self { stage: Stage::Records(legacy_log::Listing::new()), listed: BTreeSet::new() }
+    }
 }
 
 impl Cache {
@@ -127,14 +142,6 @@ impl Cache {
         result.map(Some).ok_or_else(|| self.unexpected_response())
     }
 
-    pub(crate) fn begin_listing(&self) -> Listing {
-        if self.has_own_storage() {
-            Listing::After(None)
-        } else {
-            Listing::Records(legacy_log::Listing::new())
-        }
-    }
-
     /// Reads the next page of a listing of `partition`. Returns the names of the page's logs, or `None` after the last
     /// page.
     pub(crate) async fn list_logs(
@@ -143,28 +150,28 @@ impl Cache {
         listing: &mut Listing,
         deadline: Duration,
     ) -> Result<Option<Vec<Group>>, CacheError> {
-        match listing {
-            Listing::Finished => Ok(None),
-            Listing::After(after) => {
-                let reply =
-                    self.until_deadline(deadline)?.call(partition, ReadCommand::Logs(after.clone())).await?;
-                let (names, last): (_, Option<Group>) =
-                    log::result(&reply.outcome).ok_or_else(|| self.unexpected_response())?;
-                *listing = if last.is_some() { Listing::After(last) } else { Listing::Finished };
-                Ok(Some(names))
-            }
-            Listing::Records(listing) => {
-                let Some(page) = listing.next_page() else { return Ok(None) };
+        if let Stage::Records(records) = &mut listing.stage {
+            if let Some(page) = records.next_page() {
                 let reply =
                     self.until_deadline(deadline)?.call(partition, ReadCommand::Page(Box::new(page))).await?;
-                match reply.outcome {
-                    Outcome::Bindings(rows) if !rows.is_empty() => {
-                        Ok(Some(listing.handle_page(rows).into_iter().map(Group::from).collect()))
-                    }
-                    _ => Err(self.unexpected_response()),
-                }
+                let rows = match reply.outcome {
+                    Outcome::Bindings(rows) if !rows.is_empty() => rows,
+                    _ => return Err(self.unexpected_response()),
+                };
+                let names = Vec::from_iter(records.handle_page(rows).into_iter().map(Group::from));
+                listing.listed.extend(names.iter().cloned());
+                return Ok(Some(names));
             }
+            let may_have_logs = self.hosted.inspect(partition, CacheNode::has_log_format);
+            listing.stage = if may_have_logs { Stage::After(None) } else { Stage::Finished };
         }
+        let Stage::After(after) = &listing.stage else { return Ok(None) };
+        let reply = self.until_deadline(deadline)?.call(partition, ReadCommand::Logs(after.clone())).await?;
+        let (mut names, last): (Vec<Group>, Option<Group>) =
+            log::result(&reply.outcome).ok_or_else(|| self.unexpected_response())?;
+        listing.stage = if last.is_some() { Stage::After(last) } else { Stage::Finished };
+        names.retain(|name| !listing.listed.contains(name));
+        Ok(Some(names))
     }
 
     /// Returns the payloads of `log` that this node stores as an owner.
@@ -172,10 +179,19 @@ impl Cache {
     pub(crate) fn stored_payloads(&self, log: &Group) -> Vec<Bytes> {
         let stored = self.hosted.inspect(self.partition_of_log(log), |node| {
             let store = node.owned_store(self.partition_of_log(log))?;
-            let in_records = || legacy_log::stored_payloads(store, &Bytes::copy_from_slice(log.as_bytes()));
-            Some(store.logs().map_or_else(in_records, |logs| logs.payloads(log)))
+            let mut payloads = legacy_log::stored_payloads(store, &Bytes::copy_from_slice(log.as_bytes()));
+            payloads.extend(store.logs().into_iter().flat_map(|logs| logs.payloads(log)));
+            Some(payloads)
         });
         stored.unwrap_or_default()
+    }
+
+    /// Returns the number of records in the partitions that this node owns.
+    #[cfg(feature = "testing")]
+    pub(crate) fn log_record_count(&self) -> u64 {
+        let count =
+            |partition| self.hosted.inspect(partition, |node| Some(node.owned_store(partition)?.len()));
+        PartitionId::all(self.config().partitions).filter_map(count).sum()
     }
 
     /// Returns the logs that this node has merged as primary since the last call, so that their followers can be told.
@@ -183,19 +199,21 @@ impl Cache {
         self.hosted.change_all(CacheNode::take_merged_logs).concat()
     }
 
-    /// Returns the version of a partition's last write, and the names of its logs that have several heads and so need a
-    /// merge. `clean_at` is a version at which the caller found no such log. Returns `None` if that is still the last
+    /// Returns the version of a partition's last write, and the names of its logs that need a merge: those with several
+    /// heads, or some of those that await their import. `clean_at` is a version at which the caller found no such log. Returns `None` if that is still the last
     /// write, or if this node does not serve the partition.
     pub(crate) fn forked_logs(
         &self,
         partition: PartitionId,
         clean_at: Option<&Version>,
     ) -> Option<(Version, Vec<Bytes>)> {
+        let imports =
+            self.has_own_storage() && self.hosted.inspect(partition, |node| node.imports_records(partition));
         self.hosted.inspect_served(partition, |store| {
-            let version = store
-                .applied()
-                .filter(|version| Some(*version) != clean_at && store.logs().is_none())?
-                .clone();
+            if imports {
+                return Some((store.applied()?.clone(), legacy_log::logs_to_import(store)));
+            }
+            let version = store.applied().filter(|version| Some(*version) != clean_at)?.clone();
             let forked = match legacy_log::changed_logs(store, clean_at) {
                 Some(changed) => changed.into_iter().filter(|log| is_forked(store, log)).collect(),
                 None => forked_logs(store),

@@ -52,6 +52,7 @@ mod extent;
 #[cfg(all(feature = "testing", feature = "history"))]
 pub(crate) mod fuzz;
 mod head;
+mod import;
 #[cfg(feature = "history")]
 mod listing;
 mod merge;
@@ -83,11 +84,15 @@ use crate::cache::version::Version;
 use crate::types::VecMap;
 
 use append::Tail;
+#[cfg(feature = "history")]
 pub(crate) use convert::FromRecords;
 pub(crate) use edit::Edits;
 pub(crate) use extent::Extent;
 use extent::Segment;
 use head::Head;
+#[cfg(feature = "history")]
+pub(crate) use import::logs_to_import;
+pub(crate) use import::{ImportStep, has_head};
 #[cfg(feature = "history")]
 pub(crate) use listing::Listing;
 pub(crate) use merge::{demote_heads, rescue};
@@ -124,6 +129,9 @@ pub(crate) struct LogCommand {
     /// stopped waiting for the absent nodes.
     #[serde(skip)]
     pub(crate) stands_alone: bool,
+    /// True if the partition has its own storage for logs. The log then always awaits a merge, which is its [`import`].
+    #[serde(skip)]
+    pub(crate) has_own_storage: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -302,6 +310,7 @@ impl Slot<'_> {
     const MESSAGE: u32 = 0;
     const KEY: u32 = 1;
     const WRITER: u32 = 2;
+    const MOVED: u32 = 4;
     const REMOVAL: u32 = 5;
     const CLEAR: u32 = 6;
 
@@ -440,6 +449,7 @@ impl LogCommand {
             nodes: 0,
             in_minority: None,
             stands_alone: false,
+            has_own_storage: false,
         }
     }
 
@@ -483,11 +493,12 @@ impl LogCommand {
     pub(super) fn plan(&self, store: &Store, rules: MergeRules, now: Duration) -> Result<Plan, CacheError> {
         let mut planner = Planner::new(self, store, rules, now);
         let result = match &self.action {
+            Action::Merge(retention) => Some(encode(&planner.merge(*retention))),
+            _ if self.has_own_storage => None,
             Action::Read(from) => planner.read(*from, u64::MAX)?.as_ref().map(encode),
             Action::ReadAtMost { from, limit } => planner.read(*from, *limit)?.as_ref().map(encode),
             Action::Append(append) => planner.append(append, &HeaderTable::default())?.as_ref().map(encode),
             Action::AppendWithHeaders(both) => planner.append(&both.0, &both.1)?.as_ref().map(encode),
-            Action::Merge(retention) => Some(encode(&planner.merge(*retention))),
             Action::Edit(edit, retention) => planner.edit(*edit, *retention).as_ref().map(encode),
         };
         let outcome = result.map_or(Outcome::Nothing, |result| Outcome::Bindings(vec![vec![result]]));

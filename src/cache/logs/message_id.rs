@@ -15,7 +15,7 @@ pub(crate) struct MessageId(pub(super) [u8; 8]);
 
 impl MessageId {
     /// The hash is cryptographic, because a client chooses its keys, and a collision would drop another's message.
-    pub(super) fn of_key(log: &Group, key: &[u8]) -> Self {
+    pub(crate) fn of_key(log: &Group, key: &[u8]) -> Self {
         let name = log.as_bytes();
         let hasher = Sha256::new().chain_update((name.len() as u64).to_le_bytes()).chain_update(name);
         let mut id = hasher.chain_update(key).finalize().first_chunk().copied().unwrap_or([0; 8]);
@@ -24,7 +24,7 @@ impl MessageId {
     }
 
     /// Returns the ID of the message at `index` in a writer's append, which has at most 256.
-    pub(super) fn of_append(writer: u64, number: u64, index: usize) -> Self {
+    pub(crate) fn of_append(writer: u64, number: u64, index: usize) -> Self {
         let mut id = xxh3_64_with_seed(&number.to_le_bytes(), writer).to_le_bytes();
         id[0] &= !HAS_KEY;
         id[7] = index as u8;

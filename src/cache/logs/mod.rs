@@ -51,11 +51,12 @@ pub(crate) use command::{Action, Append, Appended, Channel, Command, Draft, Skip
 pub(crate) use extent::{Extent, Segment};
 pub(crate) use headers::{HeaderTable, Headers};
 pub(crate) use mark::Mark;
-use message_id::MessageId;
-pub(crate) use operation::{Opening, Operation};
+pub(crate) use message_id::MessageId;
+pub(crate) use operation::{Key, Message, Opening, Operation, Receipt};
 pub(crate) use options::{LogOptions, Retention};
 pub(crate) use page::{Content, Page, Query};
-pub(crate) use piece::Piece;
+pub(crate) use past::{Clearing, Past, Trace};
+pub(crate) use piece::{Head, Piece, Run};
 pub(crate) use planner::{Merge, Planner, Refusal, Tally};
 #[cfg_attr(
     not(all(feature = "testing", feature = "history")),

@@ -20,34 +20,34 @@ pub(super) const MESSAGE_BYTES: usize = size_of::<Message>();
 /// A message with all that a replica stores of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Message {
-    pub(super) offset: u64,
+    pub(crate) offset: u64,
     /// When it was first published.
-    pub(super) time: Time,
-    pub(super) id: MessageId,
+    pub(crate) time: Time,
+    pub(crate) id: MessageId,
     /// Until when `id` is among the partition's keys, if it is.
-    pub(super) key_deadline: Option<Time>,
-    pub(super) content: Content,
+    pub(crate) key_deadline: Option<Time>,
+    pub(crate) content: Content,
 }
 
 /// An ID under which no message is appended again: that of an idempotency key, or of an append that was repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Key {
-    pub(super) id: MessageId,
+    pub(crate) id: MessageId,
     /// Where its message was appended.
-    pub(super) mark: Mark,
-    pub(super) deadline: Time,
+    pub(crate) mark: Mark,
+    pub(crate) deadline: Time,
 }
 
 /// The result of a writer's last append, from which the primary answers a retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Receipt {
-    pub(super) writer: u64,
-    pub(super) number: u64,
-    pub(super) deadline: Time,
+    pub(crate) writer: u64,
+    pub(crate) number: u64,
+    pub(crate) deadline: Time,
     /// The end of the log after the append.
-    pub(super) end: Mark,
+    pub(crate) end: Mark,
     /// By the message's index. Few appends skip any.
-    pub(super) skipped: Option<Box<VecMap<usize, Skip>>>,
+    pub(crate) skipped: Option<Box<VecMap<usize, Skip>>>,
 }
 
 /// The start of a primary's work on the logs, in one epoch of the partition.

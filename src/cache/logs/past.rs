@@ -15,18 +15,18 @@ pub(super) const MAX_TRACES: usize = 10_240;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Clearing {
     /// The random number that the caller has chosen.
-    pub(super) id: u64,
-    pub(super) time: Time,
+    pub(crate) id: u64,
+    pub(crate) time: Time,
 }
 
 /// A mark whose message has been removed, or is stored under another mark without naming this one as its former.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Trace {
-    pub(super) mark: Mark,
+    pub(crate) mark: Mark,
     /// The ID and the publish time. A side of a split can remove a message that it has never had.
-    pub(super) message: Option<(MessageId, Time)>,
-    pub(super) is_removed: bool,
-    pub(super) deadline: Time,
+    pub(crate) message: Option<(MessageId, Time)>,
+    pub(crate) is_removed: bool,
+    pub(crate) deadline: Time,
 }
 
 impl Trace {
@@ -81,7 +81,7 @@ impl Past {
 // Commands.
 impl Past {
     /// Records that the log has had the messages up to `mark`, whatever becomes of its extent.
-    pub(super) fn absorb(&mut self, mut mark: Mark) {
+    pub(crate) fn absorb(&mut self, mut mark: Mark) {
         if let Some(index) = self.absorbed.iter().position(|known| known.epoch == mark.epoch) {
             mark.offset = mark.offset.max(self.absorbed.remove(index).offset);
         }
@@ -90,13 +90,13 @@ impl Past {
         self.absorbed.push(mark);
     }
 
-    pub(super) fn clear(&mut self, clearing: Clearing) {
+    pub(crate) fn clear(&mut self, clearing: Clearing) {
         if let Some(earlier) = self.clearing.replace(clearing) {
             self.absorb(Mark { epoch: earlier.id, offset: 0 });
         }
     }
 
-    pub(super) fn add_trace(&mut self, trace: Trace) {
+    pub(crate) fn add_trace(&mut self, trace: Trace) {
         self.traces.drain(..self.traces.len().saturating_sub(MAX_TRACES - 1));
         self.traces.push_back(trace);
     }

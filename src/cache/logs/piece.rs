@@ -21,24 +21,24 @@ pub(crate) enum Piece {
 /// A log without its messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Head {
-    pub(super) id: u64,
+    pub(crate) id: u64,
     /// The sequence number of the last write to the log.
-    pub(super) seq: u64,
-    pub(super) time: Time,
-    pub(super) extent: Extent,
-    pub(super) receipts: Vec<Receipt>,
-    pub(super) past: Past,
+    pub(crate) seq: u64,
+    pub(crate) time: Time,
+    pub(crate) extent: Extent,
+    pub(crate) receipts: Vec<Receipt>,
+    pub(crate) past: Past,
 }
 
 /// All messages of a log in a range of offsets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Run {
     /// The offset before the range.
-    pub(super) after: u64,
+    pub(crate) after: u64,
     /// The last offset of the range.
-    pub(super) through: u64,
+    pub(crate) through: u64,
     /// In ascending order.
-    pub(super) messages: Vec<Message>,
+    pub(crate) messages: Vec<Message>,
 }
 
 impl Run {

@@ -22,7 +22,7 @@ impl Time {
         Self(self.0.saturating_add(millis(duration)))
     }
 
-    pub(super) fn minus(self, duration: Duration) -> Self {
+    pub(crate) fn minus(self, duration: Duration) -> Self {
         Self(self.0.saturating_sub(millis(duration)))
     }
 

@@ -5,12 +5,16 @@ use std::time::Duration;
 use super::CacheNode;
 use super::log_memory::LogUsage;
 use crate::cache::logs::Level;
+use crate::transport::Lane;
 
 // Memory; see `log_memory`.
 impl CacheNode {
+    /// Returns the memory of the logs, with the replies that this shard retains for their writers.
     #[inline]
     pub(crate) fn log_usage(&self) -> LogUsage {
-        self.log_memory.usage()
+        let usage = self.log_memory.usage();
+        let replies = if usage.demand > 0 { self.server.heap_bytes() as u64 } else { 0 };
+        LogUsage { demand: usage.demand + replies, ..usage }
     }
 
     /// Returns `true` if the logs may use all of `max_memory`, because the ring has just changed or gives this node every
@@ -24,8 +28,9 @@ impl CacheNode {
         self.log_memory.top_weight(is_only_small, now, &self.shared)
     }
 
-    /// Frees most of the replication logs, and with `drops_outdated` one replica that a snapshot is replacing.
+    /// Frees most of the replication logs and the retained replies, and with `drops_outdated` one replica that a snapshot is replacing.
     pub(crate) fn reclaim_logs(&mut self, drops_outdated: bool, now: Duration) {
+        self.server.shrink(super::memory::share_of_limit(&self.shared) / 32);
         self.log_memory.reclaim(drops_outdated, now, &mut self.shared);
         self.run_to_quiescence(now);
     }
@@ -44,8 +49,38 @@ impl CacheNode {
     }
 }
 
+// The data format; see `peers::log_format`.
+impl CacheNode {
+    /// Returns `true` if this node has the majority, and knows of every node that may have a replica.
+    pub(super) fn has_met_all_voters(&self) -> bool {
+        let membership = &self.shared.membership;
+        membership.participants().complete && membership.shortfall().is_none() && !membership.is_any_absent()
+    }
+
+    pub(super) fn adopt_log_format(&mut self) {
+        let shared = &mut self.shared;
+        let Some(greetings) = shared.membership.peers_mut().adopt_log_format(&shared.settings.config) else {
+            return;
+        };
+        for (peer, hello) in greetings {
+            shared.send(peer, Lane::Control, hello);
+        }
+        shared.outbox.mark_changed();
+    }
+}
+
 #[cfg(feature = "history")]
 impl CacheNode {
+    /// Returns `true` if this shard has adopted the data format with logs, so that a partition may have some.
+    pub(crate) fn has_log_format(&self) -> bool {
+        self.shared.peers().has_log_format()
+    }
+
+    /// Returns `true` if this node serves `partition`, and imports its records.
+    pub(crate) fn imports_records(&self, partition: crate::cache::PartitionId) -> bool {
+        self.served_store(partition).is_some_and(|store| self.shared.has_own_storage(store))
+    }
+
     /// Sets the limits of the logs that this node serves, for a history that has been opened again.
     pub(crate) fn set_retention(&mut self, retention: crate::cache::logs::Retention) {
         if self.shared.settings.config.logs.retention != retention {

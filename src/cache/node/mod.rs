@@ -689,6 +689,11 @@ impl CacheNode {
 impl CacheNode {
     /// Handles a `Hello` that is not held back.
     fn handle_hello(&mut self, from: &Peer, hello: Hello, now: Duration) {
+        if hello.has_log_format() {
+            self.adopt_log_format();
+            // The sender may have been the last to adopt it, so that the imports can begin.
+            self.shared.outbox.mark_changed();
+        }
         let update =
             self.shared.membership.peers_mut().handle_hello(from, hello, &self.shared.settings.config);
         self.apply_peer_update(from, update, now);
@@ -772,6 +777,9 @@ impl CacheNode {
             self.retry_calls_and_notify();
         }
         self.strong(now).handle_members();
+        if self.shared.settings.config.logs.has_own_storage && self.has_met_all_voters() {
+            self.adopt_log_format();
+        }
         if !changes.participants {
             return;
         }

@@ -24,6 +24,7 @@ use crate::cache::kind::CacheKind;
 use crate::cache::operation::{ReadCommand, Reply, WriteCommand};
 use crate::cache::partition::PartitionId;
 use crate::cache::replica::{Coverage, Mutation, Participants};
+use crate::cache::store::Store;
 use crate::cache::version::Version;
 use crate::majority::Shortfall;
 use crate::transport::Lane;
@@ -92,6 +93,11 @@ impl Shared {
         self.settings.kind == CacheKind::Records
             && !self.settings.is_strong()
             && !self.peers().has_older_release()
+    }
+
+    /// Returns `true` if the history's partition with this `store` keeps new messages in logs, and not as records.
+    pub(super) fn has_own_storage(&self, store: &Store) -> bool {
+        store.opening().is_some() || (self.participants().complete && self.peers().all_have_log_format())
     }
 
     /// Returns whether `replica` has all `writes`, which a read must reflect. The result is that of the worst case
@@ -284,10 +290,15 @@ impl Shared {
         let is_half = |shortfall: Shortfall| 2 * shortfall.present == participants.side.voters.len();
         let stands_alone =
             !self.membership.is_any_absent() || participants.side.shortfall_in_cache.is_some_and(is_half);
+        let has_own_storage = self.has_own_storage(replica.store());
+        if !has_own_storage {
+            write.convert_for_records(&self.settings.config);
+        }
         if let WriteCommand::Log(command) = write {
             command.may_be_outdated = is_minority && !stands_alone;
         }
         let WriteCommand::LegacyLog(log) = write else { return Ok(()) };
+        log.has_own_storage = has_own_storage;
         log.serving = replica.serving().cloned();
         if let Some(serving) = &log.serving {
             log.first_epoch = self.first_epochs.of(&log.log, serving, now);

@@ -240,6 +240,15 @@ impl ReadCommand {
 }
 
 impl WriteCommand {
+    /// Converts a command on a history's log for a partition that keeps its logs as records.
+    #[inline]
+    pub(crate) fn convert_for_records(&mut self, config: &CacheConfig) {
+        if let WriteCommand::Log(command) = self {
+            let converted = LogCommand::of(logs::Command::clone(command), config.logs.retention);
+            *self = WriteCommand::LegacyLog(Box::new(converted));
+        }
+    }
+
     /// Translates the command into log entries, based on the current contents of `store`.
     pub(crate) fn plan(
         &self,

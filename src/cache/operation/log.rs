@@ -1,12 +1,16 @@
 //! Runs a command on a history's [logs] as an operation of the cache.
 //!
-//! The outcome has one row, with [`FORMAT`] and the encoded result. That of a log in records has one column.
+//! The outcome has one row, with [`FORMAT`] and the encoded result. That of a log in records has one column. A log
+//! that must first be imported from its records has the outcome [`Outcome::Nothing`].
 
 use std::time::Duration;
+
+use smallvec::SmallVec;
 
 use super::{Outcome, Plan, belongs};
 use crate::cache::config::CacheConfig;
 use crate::cache::error::{Applied, CacheError};
+use crate::cache::legacy_log;
 use crate::cache::logs::{self, BATCH_LEN, Command, Refusal};
 use crate::cache::partition::PartitionId;
 use crate::cache::store::{Store, Write};
@@ -40,6 +44,9 @@ pub(super) fn plan(
     config: &CacheConfig,
     now: Duration,
 ) -> Result<Plan, CacheError> {
+    if legacy_log::has_head(store, command.log.as_bytes()) {
+        return Ok(Plan::new(SmallVec::new(), Some(Outcome::Nothing)));
+    }
     let planned =
         store.log_planner(config, now).map_or(Err(Refusal::Outdated), |planner| planner.plan(command));
     let (operations, result) = planned.map_err(|refusal| match refusal {

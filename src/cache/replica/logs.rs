@@ -17,7 +17,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::split::check_majority;
 use super::{Context, Replica, Role};
 use crate::cache::error::CacheError;
-use crate::cache::logs::{MergeMutation, Opening, Operation, Planner};
+use crate::cache::legacy_log::ImportStep;
+use crate::cache::logs::{Merge, MergeMutation, Opening, Operation, Planner};
+use crate::cache::operation::{Reply, WriteCommand};
+use crate::cache::store::Write;
 use crate::types::Group;
 
 /// What a replica knows about its logs beside their contents.
@@ -105,6 +108,53 @@ impl Replica {
             Operation::Open(Opening { epoch, seed, generation: kept.unwrap_or(seed) }),
             ctx,
         )
+    }
+}
+
+// Commands, and the import of records.
+impl Replica {
+    /// Opens the logs if `op` needs them. Returns the step of an import, with its log, if `op` asks for one.
+    #[inline]
+    pub(super) fn prepare_logs(
+        &mut self,
+        op: &WriteCommand,
+        ctx: Context<'_>,
+    ) -> Result<Option<(Group, Box<ImportStep>)>, CacheError> {
+        match op {
+            WriteCommand::Log(_) => self.open_logs(ctx).map(|()| None),
+            WriteCommand::LegacyLog(command) if command.has_own_storage => {
+                self.open_logs(ctx)?;
+                let step = command.plan_import(&self.store, ctx.config, ctx.now);
+                Ok(step.map(|step| (command.log.clone().into(), Box::new(step))))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Applies and logs one step of the import of `log`.
+    pub(super) fn import(
+        &mut self,
+        log: &Group,
+        step: ImportStep,
+        ctx: Context<'_>,
+    ) -> Result<Reply, CacheError> {
+        let outcome = step.outcome();
+        let mut merge = Merge::default();
+        for piece in step.pieces {
+            self.merge_piece(&mut merge, piece, ctx)?;
+        }
+        // The caller of the import tells the followers.
+        self.log_state.merged.remove(log);
+        for receipt in step.receipts {
+            let planner = self.store.log_planner(ctx.config, ctx.now);
+            if let Some(operation) = planner.and_then(|planner| planner.adopt_receipt(log, receipt)) {
+                self.append(Write::Log(Box::new(operation)), ctx)?;
+            }
+        }
+        for delete in step.deletes {
+            self.append(delete, ctx)?;
+        }
+        Ok(Reply { outcome, version: self.end().cloned() })
     }
 }
 

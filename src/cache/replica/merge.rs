@@ -303,7 +303,12 @@ impl Replica {
         }
     }
 
-    fn merge_piece(&mut self, merge: &mut Merge, piece: Piece, ctx: Context<'_>) -> Result<(), CacheError> {
+    pub(super) fn merge_piece(
+        &mut self,
+        merge: &mut Merge,
+        piece: Piece,
+        ctx: Context<'_>,
+    ) -> Result<(), CacheError> {
         merge.handle_piece(piece);
         while let Some(planner) = self.store.log_planner(ctx.config, ctx.now)
             && let Some(operation) = merge.poll_operation(&planner)

@@ -41,13 +41,14 @@ impl Replica {
         ctx: Context<'_>,
     ) -> Result<Option<Reply>, CacheError> {
         self.check_write(op, writer.mode, ctx)?;
-        if let WriteCommand::Log(_) = op {
-            self.open_logs(ctx)?;
-        }
+        let import = self.prepare_logs(op, ctx)?;
         let first_seq = self.end().map_or(0, |end| end.seq).saturating_add(1);
         let repeat = writer.call.filter(|call| call.is_repeat);
         let reply = match repeat.map_or(Lookup::New, |call| self.call_results.lookup(call.id)) {
-            Lookup::New => self.execute(op, writer.call, None, ctx)?,
+            Lookup::New => match import {
+                Some((log, step)) => self.import(&log, *step, ctx)?,
+                None => self.execute(op, writer.call, None, ctx)?,
+            },
             Lookup::Executed(earlier) if earlier.entries_left == 0 => self.confirm(earlier, ctx)?,
             // The entries of any other command would differ from those that the former primary had planned.
             Lookup::Executed(earlier) if !op.reads_store() => {

@@ -5,6 +5,7 @@ mod edits;
 mod faults;
 mod groups;
 mod headers;
+mod import;
 mod lag;
 mod memory;
 mod own_storage;

@@ -224,7 +224,9 @@ async fn a_running_answer_stays_whole_in_a_full_history() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn a_flood_leaves_the_other_rooms_most_of_their_messages() {
     for (flood, kept_percent) in [("large messages", 85), ("new groups", 75), ("subscriptions", 75)] {
-        let cluster = Cluster::open(config().max_memory(MAX_MEMORY)).await;
+        // A group may take as much of the memory as with the default options.
+        let cluster =
+            Cluster::open(config().max_memory(MAX_MEMORY).max_bytes(MAX_MEMORY as usize / 48)).await;
         let (rooms, inboxes) = (names("room", 100), names("inbox", 100));
         let subscribe = |room| cluster.all[2].subscribe(room, Start::Now).map(Result::unwrap);
         let mut followers = join_all(inboxes.iter().map(subscribe)).await;
@@ -233,7 +235,9 @@ async fn a_flood_leaves_the_other_rooms_most_of_their_messages() {
         for (number, batch) in names("flood", 30_000).chunks(100).enumerate() {
             let history = &cluster.all[number % 3];
             match flood {
-                "large messages" => drop(history.publish("flood", vec![b'x'; 60_000]).await.unwrap()),
+                "large messages" => {
+                    history.publish(format!("flood:{}", number % 4), vec![b'x'; 60_000]).await.unwrap();
+                }
                 "new groups" => {
                     join_all(batch.iter().map(|name| history.publish(name, "x").map(Result::unwrap))).await;
                 }

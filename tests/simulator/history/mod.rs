@@ -157,7 +157,7 @@ mod mutations {
     #[test]
     #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
     fn async_append() {
-        is_caught(Mutation::AsyncAppend, Scenario::Crashes, &["reset", "missed"]);
+        is_caught(Mutation::AsyncAppend, Scenario::Crashes, &["reset", "missed", "channel"]);
     }
 
     #[test]

@@ -16,8 +16,11 @@ use crate::cache::logs::Level;
 use crate::cache::node::{CacheNode, KEY_REFUSAL, LogUsage};
 use crate::driver::Driver;
 
-/// Keys may take the limit divided by this. So may the logs with at most one message, before they alone are evicted.
-const QUOTA_DIVISOR: u64 = 4;
+/// Keys may take the limit divided by this.
+const KEYS_DIVISOR: u64 = 4;
+/// Once the logs with at most one message take more than the limit divided by this, they alone are evicted. A flood of
+/// new groups thus leaves the others three quarters of their messages, although an eviction trims more than it must.
+const SMALL_LOGS_DIVISOR: u64 = 5;
 /// An eviction frees at least the limit divided by this, which spreads the cost of finding the heaviest logs.
 const BATCH_DIVISOR: u64 = 256;
 /// The most bytes that one call evicts, and the most levels that it tries.
@@ -73,7 +76,7 @@ impl LogLimit {
 
     /// Returns the bytes of keys at which the node refuses new ones.
     fn key_quota(&self) -> u64 {
-        self.limit() / QUOTA_DIVISOR
+        self.limit() / KEYS_DIVISOR
     }
 
     fn capacity(&self) -> u64 {
@@ -148,7 +151,7 @@ impl LogLimit {
     fn evict(&self, driver: &Driver, hosted: &HostedCache, effects: &mut Effects) {
         let mut left = self.excess().max(self.limit() / BATCH_DIVISOR).min(MAX_BYTES);
         for _ in 0..MAX_PASSES {
-            let is_only_small = self.usage().small > self.limit() / QUOTA_DIVISOR;
+            let is_only_small = self.usage().small > self.limit() / SMALL_LOGS_DIVISOR;
             let tops = hosted.inspect_all(|node| node.top_log_weight(is_only_small, driver.now()));
             let Some(top) = tops.into_iter().flatten().max() else { return };
             let level = Level { is_only_small, min_weight: top - top.abs() / 4 };

@@ -22,11 +22,11 @@ use std::ops::RangeInclusive;
 
 use super::Planner;
 use super::edit::{Removed, are_copies};
-use crate::cache::logs::operation::{Addition, Key, Message};
+use crate::cache::logs::operation::{Addition, Key, Message, Receipt};
 use crate::cache::logs::past::Trace;
 use crate::cache::logs::piece::{Head, Run};
 use crate::cache::logs::storage::Log;
-use crate::cache::logs::{Mark, MergeMutation, MessageId, Operation, Piece, Time};
+use crate::cache::logs::{Extent, Mark, MergeMutation, MessageId, Operation, Piece, Time};
 use crate::types::Group;
 
 /// A step looks for copies among this many of the winner's messages after the fork, and as many at its end.
@@ -141,6 +141,25 @@ impl Merge {
     }
 }
 
+// What an import needs beside a merge.
+impl Planner<'_> {
+    /// Returns the last offset of `offered` that the log `name` has or has had.
+    pub(crate) fn merged_through(&self, name: &Group, offered: &Extent) -> Option<u64> {
+        let log = self.logs.get(name)?;
+        Coverage::of(log.extent().ends().chain(log.past().absorbed().iter().copied())).fork(offered.ends())
+    }
+
+    /// Plans to add the `receipt` of an append whose messages have kept their marks, or have been cleared.
+    pub(crate) fn adopt_receipt(&self, name: &Group, receipt: Receipt) -> Option<Operation> {
+        let log = self.logs.get(name)?;
+        let is_true = log.extent().may_contain(receipt.end) || log.past().clearing.is_some();
+        let has_later = |known: &Receipt| known.writer == receipt.writer && known.number >= receipt.number;
+        (is_true && !log.receipts(self.now).any(has_later)).then(|| {
+            Operation::Append(Addition { receipt: Some(receipt), ..self.extension(name, log, Vec::new()) })
+        })
+    }
+}
+
 /// By epoch, the offset up to which a log has or has had the messages.
 struct Coverage(BTreeMap<u64, u64>);
 
@@ -220,7 +239,10 @@ impl<'a> Pair<'a> {
     /// Returns `true` if the loser continues the winner, so that its messages keep their marks.
     fn keeps_marks(&self) -> bool {
         let end = self.winner.extent().end();
-        self.missed_clear().is_none() && (end.offset == 0 || self.loser.head.extent.contains(end))
+        let Head { extent, past, .. } = &*self.loser.head;
+        let has_trimmed_end = end.offset < extent.floor
+            && past.absorbed().iter().any(|mark| mark.epoch == end.epoch && mark.offset >= end.offset);
+        self.missed_clear().is_none() && (end.offset == 0 || extent.contains(end) || has_trimmed_end)
     }
 
     /// Plans the operations for one run. The traces come first, because no step sees these messages after the append.

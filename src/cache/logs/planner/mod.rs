@@ -105,7 +105,6 @@ impl<'a> Planner<'a> {
     }
 
     fn read(&self, name: &Group, log: &Log, query: &Query, operations: &mut Operations) -> Page {
-        log.note_use();
         let floor = log.floor_within(self.age_limit());
         let renewal = self.needs_renewal(log).then_some(Trim::Renew(self.now));
         for trim in floor.map(Trim::Floor).into_iter().chain(renewal) {

@@ -1,7 +1,7 @@
 //! One log: its extent, its messages, and the receipts of its writers.
 
 use std::borrow::Cow;
-use std::cell::Cell;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::block::Entry;
 use super::messages::{Garbage, Limits, Messages};
@@ -30,14 +30,14 @@ pub(crate) struct Log {
     /// When the log was last written or renewed.
     time: Time,
     body: Option<Box<Body>>,
-    /// True if this replica has answered a read or a check since the last renewal. It is not replicated.
-    is_used: Cell<bool>,
+    /// True if this replica has answered a follower's check since the last renewal. It is not replicated.
+    is_used: AtomicBool,
 }
 
 // Getters.
 impl Log {
     pub(in crate::cache::logs) fn new(id: u64, seq: u64, time: Time) -> Self {
-        Self { id, seq, time, body: None, is_used: Cell::new(false) }
+        Self { id, seq, time, body: None, is_used: AtomicBool::new(false) }
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -62,12 +62,13 @@ impl Log {
     }
 
     pub(crate) fn is_used(&self) -> bool {
-        self.is_used.get()
+        self.is_used.load(Ordering::Relaxed)
     }
 
-    /// Records a read or a check, which spares an empty log at its next eviction.
+    /// Records a follower's check, which spares an empty log at its next eviction. A read does not, or a flood of short
+    /// subscriptions would rank with the lasting ones.
     pub(crate) fn note_use(&self) {
-        self.is_used.set(true);
+        self.is_used.store(true, Ordering::Relaxed);
     }
 
     pub(in crate::cache::logs) fn past(&self) -> &Past {
@@ -213,7 +214,7 @@ impl Log {
     /// Sets the log's time to `time`, if that is later. A use from now on counts as a new one.
     pub(super) fn renew(&mut self, time: Time) {
         self.time = self.time.max(time);
-        self.is_used.set(false);
+        *self.is_used.get_mut() = false;
     }
 
     pub(super) fn append(&mut self, addition: &Addition, garbage: &mut Garbage) {

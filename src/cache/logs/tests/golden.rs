@@ -113,18 +113,18 @@ fn operations_and_pieces() {
     assert_covers::<Trim>(&operations(), &[]);
     assert_covers::<Skip>(&operations(), &[]);
     assert_covers::<Piece>(&pieces(), &[]);
-    check_postcard("log-operation", &operations());
-    check_postcard("log-piece", &pieces());
+    check_postcard("logs-operation", &operations());
+    check_postcard("logs-piece", &pieces());
 }
 
 #[test]
 fn commands_and_results() {
     assert_covers::<Action>(&commands(), &[]);
-    check_postcard("log-command", &commands());
+    check_postcard("logs-command", &commands());
     let channel = Some(Channel { epoch: 15, floor: 1 });
-    check_postcard("log-appended", &[Appended { previous: OTHER, end: END, skipped: skipped(), channel }]);
-    check_postcard("log-write-command", &[WriteCommand::Log(Box::new(commands().remove(0)))]);
-    check_postcard("log-read-command", &[ReadCommand::Logs(Some("g".into()))]);
+    check_postcard("logs-appended", &[Appended { previous: OTHER, end: END, skipped: skipped(), channel }]);
+    check_postcard("logs-write-command", &[WriteCommand::Log(Box::new(commands().remove(0)))]);
+    check_postcard("logs-read-command", &[ReadCommand::Logs(Some("g".into()))]);
 }
 
 #[test]
@@ -148,5 +148,5 @@ fn messages_between_nodes() {
         request(json!({ "Evict": [victim(Victim::Messages(END)), victim(Victim::Log { seq: 9 })] })),
         request(json!("RefuseKeys")),
     ];
-    check("log-message", &samples, encode, decode);
+    check("logs-message", &samples, encode, decode);
 }

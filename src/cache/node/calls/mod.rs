@@ -143,11 +143,16 @@ impl Calls {
         &mut self,
         ticket: u64,
         partition: PartitionId,
-        operation: Command,
+        mut operation: Command,
         options: Options,
         now: Duration,
         shared: &mut Shared,
     ) {
+        if let Command::Write(write) = &mut operation
+            && !shared.peers().has_log_format()
+        {
+            write.convert_for_records(&shared.settings.config);
+        }
         if let Err(error) = self.admit(partition, &operation, &options, now, shared) {
             shared.outbox.push(CacheEffect::Done { ticket, result: Err(error) });
             return;

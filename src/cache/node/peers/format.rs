@@ -4,7 +4,8 @@
 //! the cache with a node that cannot read the format, and then takes the marker for a conflicting option.
 //!
 //! # Invariants
-//! * The marker is always sent, with its exact text, because 0.2.0 refuses a peer without it.
+//! * The marker is always sent, with its exact text, because 0.2.0 refuses a peer without it. Only a history
+//!   that has adopted the [next format](super::log_format) sends another.
 //! * A peer starts to participate only with a `Hello` that has the marker.
 //! * A peer has refused the marker only if it answers twice without it. An answer does not name the `Hello` that it
 //!   answers, and the announcement of a drain looks like one.
@@ -14,7 +15,7 @@ use crate::cache::config::{CacheConfig, CacheTerms};
 use crate::types::Peer;
 
 /// The name and the value of the marker. Peers compare both, so the text is part of the protocol.
-const MARKER: (&str, &str) = ("data format", "2 (needs a release after 0.1.0)");
+pub(super) const MARKER: (&str, &str) = ("data format", "2 (needs a release after 0.1.0)");
 /// The format of a peer that has refused the marker, as shown in the error.
 const REFUSED: &str = "1 (shared with a node of an outdated release)";
 
@@ -35,7 +36,7 @@ impl PeerState {
 
 impl Peers {
     /// Handles a `Hello`. A newcomer that lacks only the marker is greeted again, until it adopts or refuses it.
-    pub(in crate::cache::node) fn handle_hello(
+    pub(super) fn handle_marked_hello(
         &mut self,
         from: &Peer,
         mut hello: Hello,

@@ -27,6 +27,7 @@ use crate::types::{Peer, VecMap, VecSet};
 use super::message::CacheMessage;
 
 mod format;
+mod log_format;
 
 pub(crate) use format::marked;
 
@@ -83,6 +84,8 @@ struct PeerState {
     was_up: bool,
     /// The peer belongs to a cluster that has formed apart; see [`foundings`](super::foundings).
     is_rival: bool,
+    /// The peer's last `Hello` had the [`log_format`].
+    has_log_format: bool,
 }
 
 impl PeerState {
@@ -133,6 +136,8 @@ pub(super) struct Peers {
     met_participant: bool,
     /// Some peer has announced conflicting options since the cache was opened.
     met_mismatch: bool,
+    /// This node has adopted the [`log_format`].
+    has_log_format: bool,
 }
 
 // Getters.
@@ -151,6 +156,7 @@ impl Peers {
             of_older_release: VecSet::new(),
             met_participant: false,
             met_mismatch: false,
+            has_log_format: false,
         }
     }
 
@@ -429,7 +435,7 @@ impl Peers {
 
     /// Builds this node's `Hello`. `heard` tells the receiver that its own `Hello` has arrived.
     fn hello(&self, terms: CacheTerms, heard: bool) -> CacheMessage {
-        let terms = marked(terms);
+        let terms = self.with_format(terms);
         CacheMessage::Hello { terms, shards: self.shards, life: self.opening, draining: self.draining, heard }
     }
 
@@ -527,6 +533,10 @@ impl Peers {
     /// Marks this node as draining. Returns an updated `Hello` for each peer whose `Hello` we have acknowledged.
     pub(super) fn drain(&mut self, config: &CacheConfig) -> Vec<(Peer, CacheMessage)> {
         self.draining = true;
+        self.greet_again(config)
+    }
+
+    fn greet_again(&self, config: &CacheConfig) -> Vec<(Peer, CacheMessage)> {
         let hello = self.hello(config.terms(), true);
         let greeted = self.known.iter().filter(|(_, known)| known.link && known.hello_acked);
         greeted.map(|(peer, _)| (peer.clone(), hello.clone())).collect()
