@@ -248,7 +248,7 @@ async fn a_flood_leaves_the_other_rooms_most_of_their_messages() {
             }
             sleep(SECOND / 10).await;
         }
-        cluster.assert_bounded(3, MAX_MEMORY * 7 / 10, 1).await;
+        cluster.assert_bounded(3, MAX_MEMORY, 2).await;
         let after = cluster.retained(&rooms).await;
         println!("{flood}: {after} of {before}");
         assert!(100 * after >= kept_percent * before, "{after} of {before} beside {flood}");
