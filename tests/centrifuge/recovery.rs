@@ -219,7 +219,8 @@ async fn a_rollout_and_a_crash_lose_and_repeat_nothing() {
     store_in_all(&d, &live, 3).await;
     let second = all_events(&mut live).await;
     let renewals = [first.contains(&"1, recovered, 2".into()), second.contains(&"recovered, 3".into())];
-    assert_eq!(renewals, [!muster_router::testing::history::has_own_storage(); 2]);
+    let has_own_storage = cfg!(feature = "testing") && std::env::var_os("MUSTER_TEST_LOGS").is_some();
+    assert_eq!(renewals, [!has_own_storage; 2]);
     for (first, second) in first.iter().zip(second) {
         assert_eq!(format!("{first}, {second}").replace("recovered, ", ""), "1, 2, 3");
     }

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_router::centrifuge::*;
 use muster_router::history::{History, HistoryConfig, Position, Start};
-use muster_router::testing::history::channel_epoch;
 use muster_router::transport::memory::Network;
 use muster_router::websocket::{HandlerError, Refusal, SocketOptions, Sockets};
 use muster_router::{Access, Muster};
@@ -171,7 +170,12 @@ impl Server {
     ) -> String {
         self.store(channel, numbers).await;
         let page = self.history.read(channel, Start::Last(1), 1).await.unwrap();
-        format!("{:016x}", channel_epoch(&page.messages[0]))
+        #[cfg(feature = "testing")]
+        let epoch = muster_router::testing::history::channel_epoch(&page.messages[0]);
+        // Without that feature, the history keeps records.
+        #[cfg(not(feature = "testing"))]
+        let epoch = page.messages[0].position().epoch();
+        format!("{epoch:016x}")
     }
 
     /// Sends an HTTP request on a new connection that buffers `buffer` bytes. Returns the head of the response.

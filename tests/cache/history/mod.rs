@@ -5,9 +5,11 @@ mod edits;
 mod faults;
 mod groups;
 mod headers;
+#[cfg(feature = "testing")]
 mod import;
 mod lag;
 mod memory;
+#[cfg(feature = "testing")]
 mod own_storage;
 mod pages;
 mod quiet;
