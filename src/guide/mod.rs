@@ -216,10 +216,12 @@ pub mod heals {
 #[cfg(feature = "history")]
 pub mod history {
     //! [`HistoryConfig`]: crate::history::HistoryConfig
+    //! [alerts]: crate::guide::alerts
     //! [database]: crate::guide::database
     //! [heal]: crate::guide::failures#merging-two-sides
     //! [history-module]: crate::history
     //! [rooms]: crate::guide::rooms#4-enter-a-room
+    //! [sizing]: crate::guide::operations#sizing
     //!
     #![doc = include_str!("history.md")]
 }
@@ -243,7 +245,7 @@ pub mod inbox {
 pub mod internals {
     //! [`actors/task.rs`]: ../../../src/muster_router/actors/task.rs.html
     //! [`cache/node/read_lease.rs`]: ../../../src/muster_router/cache/node/read_lease.rs.html
-    //! [`cache/legacy_log/append.rs`]: ../../../src/muster_router/cache/legacy_log/append.rs.html
+    //! [`cache/logs/planner/append.rs`]: ../../../src/muster_router/cache/logs/planner/append.rs.html
     //! [`cache/replica/writes.rs`]: ../../../src/muster_router/cache/replica/writes.rs.html
     //! [`cache/replica/takeover.rs`]: ../../../src/muster_router/cache/replica/takeover.rs.html
     //! [`delivery/admission.rs`]: ../../../src/muster_router/delivery/admission.rs.html

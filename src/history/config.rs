@@ -23,7 +23,7 @@ const YEAR: Duration = Duration::from_secs(365 * 86_400);
 /// The options of a [`History`](super::History). A name converts into the default options.
 ///
 /// `replicas` and `expected_nodes` must be equal on all nodes. A rolling restart can change the others; the
-/// retention limits of the publishing node apply.
+/// retention limits of each group's primary apply.
 ///
 /// # Examples
 /// ```
@@ -48,11 +48,10 @@ pub struct HistoryConfig {
     /// How long a message is retained. Range: 1 ms to 1 year. Default: 1 hour.
     #[serde(with = "input::duration")]
     pub max_age: Duration,
-    /// The memory for all groups on this node, replicas included. Beyond it, expired groups go first,
-    /// and then the largest groups lose their oldest messages. Groups that are down to their newest message are
-    /// spared in up to half of it, and idempotency keys are never evicted. Empty groups and newly received replicas
-    /// can take [up to 320 MiB more](crate::history#limits).
-    /// Range: 2 MiB to 1 TiB. Default: 256 MiB.
+    /// The most memory for all groups on this node, replicas included. A node normally uses two thirds of it, and keeps
+    /// the rest for the replicas of a node that fails. When that part is full, it
+    /// [evicts the oldest messages](crate::history#limits), even before `max_age`. The guide has a
+    /// [formula](crate::guide::history#sizing). Range: 2 MiB to 1 TiB. Default: 384 MiB.
     #[serde(deserialize_with = "input::bytes")]
     pub max_memory: u64,
     /// The number of nodes that store each message. Range: 1 to 16. Default: 2, which survives one crash.
@@ -80,9 +79,6 @@ pub struct HistoryConfig {
     pub(crate) rules: Rules,
     #[serde(skip)]
     pub(crate) merge_rules: MergeRules,
-    /// True to move the logs from records to `cache::logs` once no node of release 0.2.0 is left. Only tests set it.
-    #[serde(skip)]
-    pub(crate) has_own_storage: bool,
     #[serde(skip)]
     is_timeout_set: IsSet,
 }
@@ -101,7 +97,7 @@ output::serialize_options! {
         require_majority,
     },
     unset: require_majority,
-    skip: rules, merge_rules, has_own_storage, is_timeout_set
+    skip: rules, merge_rules, is_timeout_set
 }
 
 impl Default for HistoryConfig {
@@ -111,7 +107,7 @@ impl Default for HistoryConfig {
             max_messages: 10_000,
             max_bytes: 8 << 20,
             max_age: Duration::from_secs(3600),
-            max_memory: 256 << 20,
+            max_memory: 384 << 20,
             replicas: 2,
             expected_nodes: None,
             idempotency_window: Duration::from_secs(120),
@@ -119,7 +115,6 @@ impl Default for HistoryConfig {
             require_majority: None,
             rules: Rules::all(),
             merge_rules: MergeRules::all(),
-            has_own_storage: cfg!(feature = "testing") && std::env::var_os("MUSTER_TEST_LOGS").is_some(),
             is_timeout_set: IsSet(false),
         }
     }
@@ -211,7 +206,7 @@ impl HistoryConfig {
         let logs = LogOptions {
             retention: self.retention(),
             seed: random_seed(),
-            has_own_storage: self.has_own_storage,
+            has_own_storage: true,
             rules: self.merge_rules,
         };
         CacheConfig { require_majority: self.require_majority, logs, ..named }

@@ -40,23 +40,20 @@ pub enum HistoryError {
         /// The limit in bytes.
         max: usize,
     },
-    /// A WebSocket user, or the HTTP API as a whole, has too many idempotency keys within their window. The call can
-    /// succeed once some have expired.
+    /// There is no memory for another idempotency key. The call can succeed once some keys have expired.
     ///
-    /// The keys that come through one node share half of `max_memory`. A sender is refused while its own take more than
-    /// is left of that, so one sender gets a quarter of `max_memory`, and leaves as much to the others.
-    /// All senders together can store about 3,000 short keys a second.
+    /// Either a node that stores the group has used its [quota](crate::history#limits) of keys, or a WebSocket user
+    /// has used its share. The quota refuses no repeat of a stored key. The share is `max_memory / 128` on each node in
+    /// each `idempotency_window`, which by default is 57,000 keys in two minutes. It applies once the node is half full.
     #[error(
-        "nothing was published: the sender has too many recent idempotency keys for the memory that others have left; \
-         try again later, or raise max_memory"
+        "nothing was published: there are too many recent idempotency keys; try again later, or raise max_memory"
     )]
     TooManyKeys,
-    /// The history is more than half full on this node, and a WebSocket user has used up its
-    /// share of the small groups. More would push out other users' messages.
+    /// A WebSocket user has used its share of the memory for messages. More would push out those of other users.
     ///
-    /// The users share a quarter of `max_memory`. The first 32 KiB that a group gets through a node within `max_age`
-    /// count for the users that write them, with at most 4 KiB of each payload. A user may take as much of that budget
-    /// as remains free, and always 1 MiB. A group that has its 32 KiB refuses no user.
+    /// The share is `max_memory / 64` on each node in each `max_age`, which by default is 6 MiB in an hour. It applies
+    /// once the node is half full. A group counts for its senders only until it has got two thirds of a share through the
+    /// node. From then on it refuses no user, because eviction takes the messages of large groups first.
     #[error("nothing was published: the sender writes to too many groups; try again later")]
     TooManyGroups,
     /// A string is not a position.

@@ -54,7 +54,7 @@
 //!
 //! * **Other nodes** stop serving the message from their buffers when the call's broadcast reaches them, for which the
 //!   call waits up to 1 s. A node that is cut off does so after the heal.
-//! * **A removed message keeps its offset**, and counts against `max_messages` and `max_bytes` until it is trimmed.
+//! * **A removed message keeps its offset**, but no longer counts against `max_messages` and `max_bytes`.
 //! * **Idempotency keys** stay in use, so a retry brings back no removed or cleared message.
 //! * **Memory is released, not overwritten.** A replica's replication log can keep the original write until later
 //!   writes replace it. No call reads it from there.
@@ -68,18 +68,17 @@
 //! a minority has been [made the majority](crate::guide::failures#recovering-without-a-majority) while the other side
 //! still runs, or as two clusters. Each then has an epoch of its own, and a side without a replica of a group starts an
 //! empty log. **After the heal, the losing side's messages are appended behind the winner's: once each, and in their
-//! order.** The group needs no publisher or reader for that, and once the cache has merged the group's partition, calls
-//! to the group wait until it is done.
+//! order.** The group needs no publisher or reader for that, and calls to it wait until its partition is merged.
 //!
 //! ```text
 //! majority   1 2 3 a b                 after the heal   1 2 3 a b x y z
 //! minority   1 2 3 x y z
 //! ```
 //!
-//! The majority wins. If there are several sides and none is the majority, the one with the most nodes wins. A side
-//! that has published nothing to a group follows the other side's log if that continues its own, and then no subscriber
-//! gets a reset. If the winning side has started an empty log, the merge also appends the messages from before the
-//! split, so they follow the messages that the winning side has published since.
+//! The majority wins. If no side is the majority, any of them can. A side that has published nothing to a group follows
+//! the other side's log if that continues its own, and then no subscriber gets a reset. If the winning side has started
+//! an empty log, the merge also appends the messages from before the split, so they follow the messages that the winning
+//! side has published since.
 //!
 //! | subscriber | receives after the heal |
 //! |---|---|
@@ -97,10 +96,10 @@
 //! * **Retention** applies to the merged log, so moved messages can push older ones out. A moved message expires at its
 //!   original time, or with the message before it if that is later.
 //! * **A removal** on any side applies to every copy of its message after the heal. `remove` also accepts a former
-//!   position, and a position from another side.
+//!   position, and a position from another side. A full side forgets a group's removals and clears if it evicts that
+//!   group as a whole, and the heal can then restore their messages.
 //! * **A clear** on any side also removes the messages that other sides published before it, and their retries. The
-//!   nodes' clocks decide that order, to within a few network delays. The side with the latest clear wins, also against
-//!   the majority, and the other sides' later messages move behind its own.
+//!   nodes' clocks decide that order, to within a few network delays. The subscribers of both sides get `Lost`.
 //! * **A publish, removal or clear with an unknown outcome** may take effect only after the heal.
 //!
 //! An acknowledged message is still lost in these cases:
@@ -118,75 +117,43 @@
 //!
 //! # Limits
 //!
-//! Beside the retention limits of [`HistoryConfig`], a node queues up to 64 MiB of publishes, and further calls wait up
-//! to their timeout. A group retains the messages of up to 10,240 epochs. It opens an epoch with its first publish
-//! after a change of its replicas, so the default `max_messages` is always reached first.
+//! A node normally uses two thirds of [`max_memory`](HistoryConfig#structfield.max_memory). It uses all of it for ten
+//! minutes after a node has joined or left, and while it holds every group, as in a cluster of two.
 //!
-//! At `max_memory`, a node evicts in this order, on all replicas:
-//!
-//! 1. **Expired groups**, which have had no publish or removal for `max_age` and for ten minutes, and have no idempotency
-//!    key or record of a removal left. Those in most use, such as the ones with subscribers, stay in up to a sixteenth of
-//!    `max_memory`. Resuming in one of the others gives `Lost`, and so does following it.
-//! 2. **The oldest messages of the largest groups**, until each group has only its newest message. This step spares
-//!    the groups with one message or none. While those take more than half of the memory, the next two steps apply to
-//!    them alone, so that a flood of new groups cannot empty the others.
-//! 3. **Those newest messages**, the largest first.
-//! 4. **Whole groups**, once the remaining messages take less than an eighth as much memory as they do. The records of
-//!    removals and clears go with those. The latest ones that the other side of a split may need stay, in up to a
-//!    quarter of that memory for each kind. If a side has more of them, the heal can restore the earlier ones' messages.
-//!
-//! Two things may take memory beyond `max_memory`, so that they cause none of these evictions:
-//!
-//! | memory for | at most | by default |
-//! |---|---|--:|
-//! | the replicas that the node has received in the last ten minutes | `max_memory`, up to 256 MiB | 256 MiB |
-//! | empty groups, which a read or a subscription creates | a quarter of that | 64 MiB |
-//!
-//! **Received replicas.** When a node crashes, is cut off or shuts down, the others take over its replicas at once. If
-//! those fit in this memory, they cause evictions only if the node has not returned or been replaced in ten minutes.
-//! A replica counts with its size on arrival, so a busy history can also fill this memory with new messages after a
-//! rollout.
-//!
-//! **Empty groups** also have up to a sixteenth of `max_memory` set aside, and the node's free memory. By default,
-//! three full nodes hold about 500,000 with short names. Beyond that, those in least use are evicted, and a
-//! subscription counts as one use in 30 s. A position in an evicted empty group stays valid until the group's replicas
-//! change, for a week at most, and gives `Lost` afterwards. Rarely, it ends earlier: when a node evicts a whole group
-//! that has had messages, about one in 65,000 of its evicted empty groups loses its position too.
-//!
-//! **Idempotency keys** are not evicted, and neither is the head of a group that has one. A key takes about 250 bytes,
-//! plus twice its own length and that of the group's name. Once they take three quarters of a full node, the node's
-//! groups refuse new keys until some have expired. WebSocket clients and HTTP callers
-//! [each have a share](HistoryError::TooManyKeys), and are refused earlier.
-//!
-//! Apart from `max_memory`, a node buffers up to 1 MiB of recent messages for each group with local subscribers, and a
-//! subscriber that is behind holds one page of 256 KiB, which it may share. These buffers take up to 64 MiB for all
-//! histories of the node. Beyond that the largest shrink, and their subscribers read the history again. For them, a node
-//! fetches up to four pages at a time from each of a history's 64 partitions. A page also lists the group's epochs, in
-//! about 15 bytes each.
+//! * **A full node evicts** the oldest messages of the groups with the highest product of size and age, on all replicas.
+//!   A flood of groups with one message or none mostly evicts itself. The guide has a
+//!   [formula](crate::guide::history#sizing) for how long messages then stay.
+//! * **An empty group** can be evicted as a whole, after which its positions give `Lost`. Those with subscribers go last.
+//! * **Idempotency keys** are never evicted. They can take a quarter of the memory in use, at 55 bytes each. Beyond
+//!   that, new ones get [`HistoryError::TooManyKeys`].
+//! * **A WebSocket user** has a share of the [messages](HistoryError::TooManyGroups) and one of the keys.
+//! * **Apart from `max_memory`**, a node queues up to 64 MiB of publishes, and further calls wait up to their timeout.
+//!   It buffers up to 1 MiB of each group with local subscribers, and 64 MiB for all histories. Beyond that, subscribers
+//!   read the history again.
+//! * **A group retains the messages of up to 10,240 epochs**, so the default `max_messages` is always reached first.
 //!
 //! Names of groups that begin with the bytes `\xffhistory\0`, and of caches that begin with `muster.history/`, are
 //! reserved. They appear in events, metrics and readiness reports.
 //!
 //! # Storage and traffic
 //!
-//! **Appending.** A group's messages are records in one cache partition, next to a *head* that lists its last 64
-//! epochs. The partition's primary appends in one step, at a cost that does not depend on the length of the history. It
-//! opens a new epoch whenever the partition has one, so two primaries never assign the same position. As in Raft, each
-//! epoch continues one earlier position, so a single position identifies everything before it. Earlier epochs are in
-//! records of 64 each, which expire with their messages. A publish reads those only if it opens an epoch, trims the
-//! last message of one, or is a retry.
+//! **Appending.** Each group has one *log* in one of 64 partitions, which are replicated like those of a cache. The
+//! partition's primary appends in one step, at a cost that does not depend on the length of the history. It opens a new
+//! epoch with a group's first publish after a change of the replicas, so two primaries never assign the same position.
+//! As in Raft, each epoch continues one earlier position, so a single position identifies everything before it. The
+//! primary's options decide what a log retains.
 //!
-//! **Reading.** A read is confirmed by the replicas like a write, so it shows no message that a crash could undo.
+//! **Reading.** A read is confirmed by the replicas like a write, so it shows no message that a crash could undo. It
+//! returns a *page* of up to 256 messages and 256 KiB. For its subscribers, a node fetches up to four pages at a time
+//! from each partition.
 //!
-//! **Merging.** After a split, the cache holds a head from each side. The primary appends the loser's messages in steps
-//! of up to 1,024, and each step records in the winner's head how far it has come. A message keeps the identity of its
-//! first append, by which a step skips those that the winner already has. Each primary searches for groups with several
-//! heads after a change of the cluster, and every 30 s otherwise.
+//! **Merging.** After a split, a replica of the losing side offers the logs that it has written to the primary. That
+//! appends their messages in steps, and each step records in the winner's log how far it has come. A message keeps the
+//! identity of its first append, by which a step skips those that the winner already has.
 //!
-//! **Removing.** The primary replaces the message with a tombstone, and records the removal for later merges. The last
-//! step of a merge applies those records in a scan of the group's messages. For `max_age` after a merge, and for a
-//! position that is not in the group, a removal scans them too. Each page carries a stamp of the last edit, and a node
-//! drops its buffers when that changes.
+//! **Removing.** The primary deletes the message, and remembers the removal for twice `max_age`, for later merges. For
+//! a position that is not in the group, it scans the group's messages. Each page carries a stamp of the last edit, and a
+//! node drops its buffers when that changes.
 //!
 //! **Following.** A node joins a group once, however many subscribers it has, and they share its reads. Each broadcast
 //! names the position before it. The node reads a group's history when a missing broadcast is 20 ms late, and after an
@@ -195,16 +162,19 @@
 //! **Checking.** After a possible gap or a change of the view, again 0.5 s, 2.5 s and 10.5 s later, and every 30 s
 //! otherwise, a node asks each node for the versions of its partitions. Where one has changed, it asks the primary
 //! which groups have. It has the primary compare the positions of those groups, and of the groups that it has itself
-//! advanced, with their heads, 512 in a request, and reads only the groups that differ. A quiet group therefore causes
-//! no traffic, whatever is published to other groups. It costs its name and position in a check only if the primary
-//! cannot tell what has changed: in a new epoch, after an eviction in its partition, or after writes to more than about
-//! 150 of the partition's groups since the last check.
+//! advanced, with their logs, 512 in a request, and reads only the groups that differ. A quiet group therefore causes
+//! no traffic, whatever is published to other groups. It costs its name and position in a check once a day, and if the
+//! primary cannot tell what has changed: in a new epoch, after the eviction of an empty group in its partition, or after
+//! writes to more than about 250 of the partition's groups since the last check.
+//!
+//! **Beside a node of release 0.2.0**, a history stores, merges and evicts as that release does. See the
+//! [upgrade guide](crate::guide::upgrade#histories).
 
-// `cache::legacy_log` or `cache::logs` stores the messages, `publisher` appends and broadcasts them, and `follower` runs
-// one sans-IO `feed` per group, which each subscription reads with its own `cursor`. After a network split,
-// `sweeper` starts the merges. `checker` finds the feeds that have missed something, `edits` removes
-// messages, `pages` and `excerpt` read ranges of them, and `groups` lists the groups. `buffers` limits the memory of all feeds,
-// `key_budget` that of each sender's idempotency keys, and `group_quota` that of its small groups.
+// `cache::logs` stores the messages, `publisher` appends and broadcasts them, and `follower` runs
+// one sans-IO `feed` per group, which each subscription reads with its own `cursor`. `sweeper` announces merges,
+// and imports the logs of release 0.2.0. `checker` finds the feeds that have missed something, `edits` removes
+// messages, `pages` and `excerpt` read ranges of them, and `groups` lists the groups. `buffers` limits the
+// memory of all feeds, and `shares` that of each client's messages and idempotency keys.
 //
 // Terms, beside those of `cache::logs`, such as mark, extent, edit and stamp:
 //
@@ -230,12 +200,8 @@ mod feed;
 mod follower;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
-#[cfg(feature = "websocket")]
-mod group_quota;
 mod groups;
 mod interval;
-#[cfg(any(feature = "websocket", feature = "http-api"))]
-mod key_budget;
 mod new_message;
 mod notice;
 mod pages;
@@ -245,6 +211,8 @@ mod queues;
 mod rounds;
 pub(crate) mod rules;
 mod shared;
+#[cfg(feature = "websocket")]
+mod shares;
 mod subscription;
 mod sweeper;
 mod window;
@@ -316,7 +284,9 @@ impl Muster {
         let mut config = config.into();
         coop::spend_on_error(config.validate()).await?;
         config.adapt_to(self.driver().link_access.times());
-        let cache = self.cache(config.cache_config()).await?;
+        let mut cache_config = config.cache_config();
+        cache_config.logs.has_own_storage = !self.driver().config.poses_as_older;
+        let cache = self.cache(cache_config).await?;
         let new = Arc::new(Shared::new(self.driver().clone(), cache.clone(), config.clone()));
         let shared = cache.attach(&new);
         let is_first_handle = Arc::ptr_eq(&shared, &new);
@@ -396,12 +366,13 @@ impl History {
     /// whatever its contents. All callers share a group's keys, so a key must be unique among all senders.
     /// [`History::publish_if_new`] also tells which of the two has happened.
     ///
-    /// No key is evicted within its window. A node whose memory is full of keys [refuses](crate::history#limits) new
+    /// No key is evicted within its window. A node that has too many keys [refuses](crate::history#limits) new
     /// ones instead, with a retryable error.
     ///
     /// # Errors
-    /// Returns [`HistoryError::KeyLength`] unless the key has 1 to [`MAX_KEY_LEN`] bytes, and otherwise the
-    /// same errors as [`History::publish`].
+    /// Returns [`HistoryError::KeyLength`] unless the key has 1 to [`MAX_KEY_LEN`] bytes,
+    /// [`HistoryError::TooManyKeys`] if there is no memory for a new one, and otherwise the same errors as
+    /// [`History::publish`].
     ///
     /// # Cancel safety
     /// If the future is dropped, the message may or may not be appended. Repeat the call, on any node, with
@@ -443,21 +414,22 @@ impl History {
         key: impl AsRef<[u8]>,
         message: impl Into<NewMessage>,
     ) -> Result<Published, HistoryError> {
-        Ok(self.publish_with_key(group.into(), key.as_ref(), message.into()).await?.published)
+        Ok(self.store(group.into(), Some(key.as_ref()), message.into()).await?.published)
     }
 
-    async fn publish_with_key(
+    /// Publishes like [`History::publish_if_new`], or like [`History::publish`] without a `key`.
+    pub(crate) async fn store(
         &self,
         group: Group,
-        key: &[u8],
+        key: Option<&[u8]>,
         message: NewMessage,
     ) -> Result<Stored, HistoryError> {
-        if !(1..=MAX_KEY_LEN).contains(&key.len()) {
+        if let Some(given) = key.map(<[u8]>::len).filter(|len| !(1..=MAX_KEY_LEN).contains(len)) {
             coop::spend().await;
-            return Err(HistoryError::KeyLength { given: key.len(), max: MAX_KEY_LEN });
+            return Err(HistoryError::KeyLength { given, max: MAX_KEY_LEN });
         }
-        let key = Bytes::copy_from_slice(key);
-        coop::spend_on_error(publisher::publish(&self.0, group, Some(key), message).await).await
+        let key = key.map(Bytes::copy_from_slice);
+        coop::spend_on_error(publisher::publish(&self.0, group, key, message).await).await
     }
 
     /// Subscribes to the messages of `group`, beginning at `start`.
@@ -627,12 +599,6 @@ impl History {
         Ok((subscription, is_recovered))
     }
 
-    /// Publishes like [`History::publish`].
-    #[cfg(feature = "centrifuge")]
-    pub(crate) async fn store(&self, group: Group, message: NewMessage) -> Result<Stored, HistoryError> {
-        coop::spend_on_error(publisher::publish(&self.0, group, None, message).await).await
-    }
-
     /// Reads the first messages of `range`. Returns `None` if its position is not in the log.
     #[cfg(feature = "centrifuge")]
     pub(crate) async fn excerpt(
@@ -650,43 +616,19 @@ impl History {
         Arc::as_ptr(&self.0).addr()
     }
 
-    /// Counts a client's message to `group`. Fails if the client fills so many groups that it could shrink the others.
+    /// Counts a client's message to `group`, and its idempotency key if it has one, in the [`shares`] of `sender`.
+    /// Fails if that exceeds one of them while the history is half full.
     #[cfg(feature = "websocket")]
     pub(crate) fn admit_sender(
         &self,
         sender: &[u8],
         group: &Group,
         message: &NewMessage,
+        has_key: bool,
     ) -> Result<(), HistoryError> {
-        let headers = message.headers.iter().map(|(name, value)| name.len() + value.len());
-        let len = message.payload.len() + headers.sum::<usize>();
-        let is_admitted = self.0.senders_groups.lock().admit(sender, group, len, self.0.driver.now());
-        if is_admitted || self.stats().memory_bytes < self.0.config.max_memory / 2 {
-            return Ok(());
-        }
-        Err(HistoryError::TooManyGroups)
-    }
-
-    /// Publishes like [`History::publish_if_new`], unless `sender` has used up its share of the memory for keys.
-    #[cfg(any(feature = "websocket", feature = "http-api"))]
-    pub(crate) async fn publish_as(
-        &self,
-        sender: &[u8],
-        group: Group,
-        key: &[u8],
-        message: impl Into<NewMessage>,
-    ) -> Result<Stored, HistoryError> {
-        let charge = self.0.keys.lock().charge(sender, &group, key, self.0.driver.now());
-        let charge = coop::spend_on_error(charge.ok_or(HistoryError::TooManyKeys)).await?;
-        let result = self.publish_with_key(group, key, message.into()).await;
-        let may_be_stored = match &result {
-            Ok(stored) => !stored.published.is_repeat,
-            Err(error) => error.applied() != crate::cache::Applied::No,
-        };
-        if !may_be_stored {
-            self.0.keys.lock().refund(charge);
-        }
-        result
+        let len = message.payload.len() + crate::muster::headers_len(&message.headers);
+        let counted = self.0.shares.lock().count(sender, group, len, has_key, self.0.driver.now());
+        if counted.is_err() && self.0.cache.is_half_full() { counted } else { Ok(()) }
     }
 }
 

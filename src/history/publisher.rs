@@ -109,8 +109,7 @@ impl Appender {
     fn start(mut self) {
         let Some(commit) = self.next_commit() else { return };
         let shared = self.shared.clone();
-        let (command, retention) = (commit.command.clone(), shared.config.retention());
-        shared.cache.begin_append(command, retention, commit.deadline, move |answer, has_waited| {
+        shared.cache.begin_append(commit.command.clone(), commit.deadline, move |answer, has_waited| {
             match answer.map(|answer| self.shared.cache.end_append(answer, &commit.command)) {
                 // An immediate result goes through a task, or a loop of calls would outrun the local subscribers.
                 Some(Ok(Some(appended))) if has_waited => {

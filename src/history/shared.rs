@@ -13,14 +13,12 @@ use super::buffers::Buffers;
 use super::checker::Checker;
 use super::extension::Histories;
 use super::follower::Follower;
-#[cfg(feature = "websocket")]
-use super::group_quota::GroupQuota;
-#[cfg(any(feature = "websocket", feature = "http-api"))]
-use super::key_budget::KeyBudget;
 use super::notice::{Notice, broadcast};
 use super::position::Tag;
 use super::queues::Queues;
 use super::rules::Mutation;
+#[cfg(feature = "websocket")]
+use super::shares::Shares;
 use super::{HistoryConfig, HistoryError, Start};
 use crate::cache::api::log::LogResult;
 use crate::cache::legacy_log::FromRecords;
@@ -45,10 +43,8 @@ pub(super) struct Shared {
     pub(super) queues: Mutex<Queues>,
     pub(super) followers: Mutex<HashMap<Group, Weak<Follower>>>,
     pub(super) buffers: Arc<Buffers>,
-    #[cfg(any(feature = "websocket", feature = "http-api"))]
-    pub(super) keys: Mutex<KeyBudget>,
     #[cfg(feature = "websocket")]
-    pub(super) senders_groups: Mutex<GroupQuota>,
+    pub(super) shares: Mutex<Shares>,
     /// By partition. One permit is one page.
     fetches: Box<[Semaphore]>,
     /// Tells the checker that notices of any group may be missing.
@@ -66,10 +62,8 @@ impl Shared {
         let histories = driver.extension::<Histories>();
         Self {
             buffers: histories.map(|histories| histories.buffers.clone()).unwrap_or_default(),
-            #[cfg(any(feature = "websocket", feature = "http-api"))]
-            keys: Mutex::new(KeyBudget::new(&config, random_seed())),
             #[cfg(feature = "websocket")]
-            senders_groups: Mutex::new(GroupQuota::new(config.max_memory, config.max_age, random_seed())),
+            shares: Mutex::new(Shares::new(&config, random_seed())),
             fetches: (0..cache.config().partitions).map(|_| Semaphore::new(FETCHES_PER_PARTITION)).collect(),
             driver,
             cache,
@@ -198,7 +192,7 @@ impl Shared {
         loop {
             let result = match first.take() {
                 Some(result) => result,
-                None => self.cache.call_log(&command, self.config.retention(), deadline).await,
+                None => self.cache.call_log(&command, deadline).await,
             };
             let error = match result {
                 Ok(Some(result)) => return Ok(result),

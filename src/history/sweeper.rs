@@ -1,6 +1,7 @@
-//! The task that merges the groups which both sides of a network split have written, so that no reader or
-//! publisher is needed for it. The cache itself merges the logs that are not kept as records, and the task then only tells
-//! their followers. It also imports the groups that are still records once a partition has its own storage for logs.
+//! The task that tells the followers of the logs that the cache has merged after a network split.
+//!
+//! Beside a node of release 0.2.0, it runs the merges of the logs in records, so that they need no reader or publisher.
+//! Once that node has left, it imports those logs.
 //!
 //! It searches the partitions that this node serves after each change of the cache's status, and then at
 //! growing intervals. The work is recorded in the cache alone, so the next primary finds what a crash leaves.

@@ -31,8 +31,6 @@ const PUBLISH_BYTES: usize = 4 << 10;
 const MESSAGE_BYTES: usize = 1 << 10;
 /// A page's reservation grows from 64 KiB to 1 MiB, to 16 MiB, and then to the whole budget.
 const RESERVATION_GROWTH: usize = 16;
-/// All callers count as one sender of idempotency keys. The name is not UTF-8, so no WebSocket user has it.
-pub(crate) const SENDER: &[u8] = b"\xffhttp";
 
 pub(super) struct Histories {
     muster: Muster,
@@ -117,11 +115,8 @@ async fn publish(
     key: Option<Vec<u8>>,
     message: NewMessage,
 ) -> Result<Value, HistoryError> {
-    let Some(key) = key else {
-        return Ok(json!({ "position": history.publish(group, message).await?, "repeat": false }));
-    };
     let Published { position, is_repeat, .. } =
-        history.publish_as(SENDER, group, &key, message).await?.published;
+        history.store(group, key.as_deref(), message).await?.published;
     Ok(json!({ "position": position, "repeat": is_repeat }))
 }
 

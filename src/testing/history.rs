@@ -27,21 +27,7 @@ impl MergeMutation {
     }
 }
 
-/// Returns `true` if a history has its own storage by default, in place of records, because the environment variable
-/// `MUSTER_TEST_LOGS` is set.
-#[must_use]
-pub fn has_own_storage() -> bool {
-    HistoryConfig::default().has_own_storage
-}
-
-/// Returns `config` for a history that moves to its own storage, or that stays with records.
-#[must_use]
-pub fn with_own_storage(mut config: HistoryConfig, has_own_storage: bool) -> HistoryConfig {
-    config.has_own_storage = has_own_storage;
-    config
-}
-
-/// Returns `config` for a node that its peers take for one of release 0.2.0. Open its histories with records.
+/// Returns `config` for a node that its peers take for one of release 0.2.0. Its histories keep their logs as records.
 #[must_use]
 pub fn posing_as_older(mut config: Config) -> Config {
     config.poses_as_older = true;

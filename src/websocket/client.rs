@@ -454,7 +454,8 @@ impl ClientHandle {
     ///
     /// It returns no position, because a client that resumed from it would skip earlier messages that it has yet to
     /// receive. A client that follows the group gets its own message in order, with its position. For clients that
-    /// repeat unconfirmed messages, as the browser module does, use [`ClientHandle::publish_once`].
+    /// repeat unconfirmed messages, as the browser module does, use [`ClientHandle::publish_once`]. That also counts all
+    /// connections of a user in one share of the history's memory, whereas this call gives each connection its own.
     ///
     /// # Errors
     /// [`ClientError::Removed`], or [`ClientError::History`] for the errors of [`History::publish`] and for
@@ -480,7 +481,7 @@ impl ClientHandle {
     ) -> Result<(), ClientError> {
         let group = self.check_sender(group)?;
         let published = Box::pin(async move {
-            coop::spend_on_error(history.admit_sender(sender, &group, &message)).await?;
+            coop::spend_on_error(history.admit_sender(sender, &group, &message, false)).await?;
             history.publish(group, message).await
         })
         .await;
@@ -518,8 +519,8 @@ impl ClientHandle {
         }
         let published = Box::pin(async move {
             let message = message.into();
-            coop::spend_on_error(history.admit_sender(sender.as_bytes(), &group, &message)).await?;
-            history.publish_as(sender.as_bytes(), group, &scoped_key, message).await
+            coop::spend_on_error(history.admit_sender(sender.as_bytes(), &group, &message, true)).await?;
+            history.store(group, Some(&scoped_key), message).await
         });
         published.await?;
         Ok(())

@@ -73,12 +73,12 @@ const NAMES: [(u32, &str); 34] = [
 pub struct Capabilities(u64);
 
 impl Capabilities {
-    /// Those of release 0.2.0, without `presence`.
-    pub(crate) const OLDER: Self = Self(REQUIRED);
+    /// Those of release 0.2.0.
+    pub(crate) const OLDER: Self = Self(REQUIRED | ((cfg!(feature = "presence") as u64) << PRESENCE));
 
     /// Returns the capabilities of this release.
     pub fn current() -> Self {
-        Self(REQUIRED | (1 << RELEASE_0_3) | (u64::from(cfg!(feature = "presence")) << PRESENCE))
+        Self(Self::OLDER.0 | (1 << RELEASE_0_3))
     }
 
     /// Returns true if the set has no capability.

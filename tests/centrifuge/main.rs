@@ -20,3 +20,5 @@ mod shared_rooms;
 mod subscriptions;
 #[path = "../support/mod.rs"]
 mod support;
+#[cfg(feature = "testing")]
+mod upgrade;

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use muster_router::history::HistoryConfig;
 use muster_router::websocket::SocketOptions;
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::follower::Follower;
 use crate::peer::*;
@@ -218,12 +218,8 @@ async fn a_rollout_and_a_crash_lose_and_repeat_nothing() {
     b.node.shutdown().await;
     store_in_all(&d, &live, 3).await;
     let second = all_events(&mut live).await;
-    let renewals = [first.contains(&"1, recovered, 2".into()), second.contains(&"recovered, 3".into())];
-    let has_own_storage = cfg!(feature = "testing") && std::env::var_os("MUSTER_TEST_LOGS").is_some();
-    assert_eq!(renewals, [!has_own_storage; 2]);
-    for (first, second) in first.iter().zip(second) {
-        assert_eq!(format!("{first}, {second}").replace("recovered, ", ""), "1, 2, 3");
-    }
+    assert_eq!(first, ["1, 2"; 12]);
+    assert_eq!(second, ["3"; 12]);
     join_all(absent.iter_mut().map(|(_, follower)| follower.reconnect(&d, Json))).await;
     for events in all_events(&mut absent).await {
         assert_eq!(events.replace("recovered, ", ""), "1, 2, 3");
@@ -246,7 +242,8 @@ async fn a_partition_whose_replicas_have_all_crashed_is_a_loss() {
         Vec::from_iter(all_events(&mut followers).await.iter().map(|it| it.replace("recovered, ", "")));
     outcomes.sort();
     outcomes.dedup();
-    assert_eq!(outcomes, ["2, 3", "lost, at 1"]);
+    // The survivor cannot tell that the others have crashed, so even the channels that it has kept get new epochs.
+    assert_eq!(outcomes, ["lost, at 1", "lost, at 3"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -254,20 +251,35 @@ async fn the_losing_side_of_a_split_is_told_of_its_loss() {
     let (network, [a, _b, c]) = Server::three(lenient()).await;
     let mut winners = follow_many(&a).await;
     let mut losers = follow_many(&c).await;
+    let channels = Vec::from_iter(losers.iter().map(|(channel, _)| channel.clone()));
     network.cut("a", "c");
     network.cut("b", "c");
-    sleep(secs(8)).await;
-    // The lone node serves only the channels of which it has a replica.
-    let stored = join_all(losers.iter().map(|(channel, _)| c.history.publish(channel, "9"))).await;
+    let split = async {
+        sleep(secs(8)).await;
+        // The lone node serves only the channels of which it has a replica.
+        let stored = join_all(channels.iter().map(|channel| c.history.publish(channel, "9"))).await;
+        join_all(channels.iter().map(|channel| a.store(channel, [1]))).await;
+        sleep(secs(2)).await;
+        network.heal_all();
+        stored
+    };
+    let (stored, won, lost) = tokio::join!(split, events_for(&mut winners, 40), events_for(&mut losers, 40));
     assert!(stored.iter().any(Result::is_ok));
-    store_in_all(&a, &winners, 1).await;
-    let (won_before, lost_before) = tokio::join!(all_events(&mut winners), all_events(&mut losers));
-    network.heal_all();
-    sleep(secs(8)).await;
-    let (won, lost) = tokio::join!(all_events(&mut winners), all_events(&mut losers));
-    for (index, stored) in stored.iter().enumerate() {
-        let whole = |before: &str, after| format!("{before}|{after}").replace("recovered, ", "");
-        let events = [whole(&won_before[index], &won[index]), whole(&lost_before[index], &lost[index])];
-        assert_eq!(events, if stored.is_ok() { ["1|9", "9|lost, at 2"] } else { ["1|", "|1"] });
+    for ((stored, won), lost) in stored.iter().zip(won).zip(lost) {
+        let expected = if stored.is_ok() { ["1, 9", "lost, at 1, lost, at 2"] } else { ["1", "1"] };
+        assert_eq!([won, lost], expected);
     }
+}
+
+/// Keeps reading for this many `seconds`, as an SDK does, and returns the events of each follower.
+async fn events_for(followers: &mut [(String, Follower)], seconds: u64) -> Vec<String> {
+    let end = Instant::now() + secs(seconds);
+    let read = async |(_, follower): &mut (String, Follower)| {
+        let mut events = Vec::new();
+        while Instant::now() < end {
+            events.extend(Some(follower.events().await).filter(|events| !events.is_empty()));
+        }
+        events.join(", ")
+    };
+    join_all(followers.iter_mut().map(read)).await
 }

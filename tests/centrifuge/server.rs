@@ -7,7 +7,7 @@ use axum::Router;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_router::centrifuge::*;
-use muster_router::history::{History, HistoryConfig, Position, Start};
+use muster_router::history::{History, HistoryConfig, Position};
 use muster_router::transport::memory::Network;
 use muster_router::websocket::{HandlerError, Refusal, SocketOptions, Sockets};
 use muster_router::{Access, Muster};
@@ -136,7 +136,7 @@ impl Server {
         (network, servers.await.try_into().ok().unwrap())
     }
 
-    async fn on(node: Muster, history: impl Into<HistoryConfig>, options: SocketOptions) -> Self {
+    pub(crate) async fn on(node: Muster, history: impl Into<HistoryConfig>, options: SocketOptions) -> Self {
         node.until_ready(WATCHDOG).await.unwrap();
         let history = node.history(history).await.unwrap();
         history.until_ready(WATCHDOG).await.unwrap();
@@ -162,20 +162,16 @@ impl Server {
         join_all(calls).await.into_iter().map(Result::unwrap).last().unwrap()
     }
 
-    /// Like [`Server::store`], but returns the last message's epoch, as the protocol writes it.
+    /// Like [`Server::store`], but returns the channel's epoch, as the protocol writes it.
     pub(crate) async fn store_in_epoch(
         &self,
         channel: &str,
         numbers: impl IntoIterator<Item = u64>,
     ) -> String {
         self.store(channel, numbers).await;
-        let page = self.history.read(channel, Start::Last(1), 1).await.unwrap();
-        #[cfg(feature = "testing")]
-        let epoch = muster_router::testing::history::channel_epoch(&page.messages[0]);
-        // Without that feature, the history keeps records.
-        #[cfg(not(feature = "testing"))]
-        let epoch = page.messages[0].position().epoch();
-        format!("{epoch:016x}")
+        let request = json!({ "channel": channel }).to_string();
+        let (_, body) = self.post("/api/history", &format!("X-API-Key: {API_KEY}"), &request).await;
+        serde_json::from_str::<serde_json::Value>(&body).unwrap()["result"]["epoch"].as_str().unwrap().into()
     }
 
     /// Sends an HTTP request on a new connection that buffers `buffer` bytes. Returns the head of the response.

@@ -78,7 +78,9 @@ fn clients_with_many_rooms_share_a_budget_and_leave_others_their_first() {
                 sleep(Duration::from_secs(1)).await;
             });
         });
-        let bytes = heap.bytes_current as usize - history.stats().memory_bytes as usize;
+        // The history counts the names of its groups, but shares them with their local followers.
+        let shared_names = if let Call::Follow = call { 1000 * count } else { 0 };
+        let bytes = heap.bytes_current as usize + shared_names - history.stats().memory_bytes as usize;
         println!("{call:?}: {count} rooms take {} MiB, {} B each", bytes >> 20, bytes / count);
         assert!((BUDGET / 2..=BUDGET).contains(&bytes), "{call:?}");
 

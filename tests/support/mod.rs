@@ -93,6 +93,13 @@ pub async fn start(network: &Network, name: &str) -> Muster {
     Muster::builder("rooms").transport(network.node(name)).start().await.expect("starts")
 }
 
+/// Starts a node that its peers take for one of release 0.2.0, so that their histories keep records.
+#[cfg(all(feature = "testing", feature = "history"))]
+pub async fn start_as_older(network: &Network, name: &str) -> Muster {
+    let config = muster_router::testing::history::posing_as_older(muster_router::Config::default());
+    Muster::builder("rooms").config(config).transport(network.node(name)).start().await.expect("starts")
+}
+
 /// Starts a node that serves even if it reaches none of the others.
 pub async fn start_alone(network: &Network, name: &str) -> Muster {
     Muster::builder("rooms").transport(network.node(name)).min_nodes(1).start().await.expect("starts")

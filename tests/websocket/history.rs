@@ -319,7 +319,7 @@ async fn a_stalled_client_that_resumes_in_many_rooms_queues_little() {
     assert_eq!(peer.events().await.len(), 2 * rooms.len());
 }
 
-// Catches: a share that counts only some of the records of a new group, so that one user can take half of the memory.
+// Catches: a share that omits the name or the overhead of a new group.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
 async fn one_user_on_all_nodes_cannot_empty_the_groups_of_others() {
@@ -348,5 +348,55 @@ async fn one_user_on_all_nodes_cannot_empty_the_groups_of_others() {
     }
     for inbox in &inboxes {
         assert_eq!(histories[1].read(inbox, Start::Last(1), 1).await.unwrap().messages.len(), 1, "{inbox}");
+    }
+}
+
+// Catches: a share that lets one user push out more than 15 % of the others' messages, or use up a node's keys.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn one_user_who_floods_a_full_history_leaves_the_others_most_of_it() {
+    const MAX_MEMORY: usize = 12 << 20;
+    let rooms = Vec::from_iter((0..200).map(|number| format!("room:{number}")));
+    for (flood, groups, len, rounds) in
+        [("keys", 1, 1, 2000), ("large messages", 100, 60_000, 40), ("new groups", usize::MAX, 1, 2000)]
+    {
+        let (_network, nodes) = three_nodes(1).await;
+        // A group may take as much of the memory as with the default options.
+        let config = HistoryConfig::new("rooms").max_memory(MAX_MEMORY as u64).max_bytes(MAX_MEMORY / 48);
+        let mut servers = Vec::new();
+        for node in &nodes {
+            let history = node.history(config.clone()).await.unwrap();
+            servers.push((history, Peer::connect(&default_sockets(node), LARGE_BUFFER).await));
+        }
+        let backend = servers[0].0.clone();
+        sleep(secs(601)).await;
+        while backend.stats().evictions == 0 {
+            let publishes = rooms.iter().map(|room| backend.publish(room, vec![b'x'; 1000]));
+            futures_util::future::try_join_all(publishes).await.unwrap();
+            sleep(secs(1)).await;
+        }
+        let retained = async || -> usize {
+            let reads = rooms.iter().map(|room| backend.read(room, Start::Beginning, 10_000));
+            let pages = futures_util::future::try_join_all(reads).await.unwrap();
+            pages.iter().map(|page| page.messages.len()).sum()
+        };
+        let before = retained().await;
+        let mut refused = 0;
+        for round in 0..rounds {
+            let publish = async |number: usize| {
+                let (history, (_, client)) = &servers[number % 3];
+                let (group, key) = (format!("eve:{}", number % groups), number.to_string());
+                client.publish_once(history, group, "eve", &key, vec![b'x'; len]).await
+            };
+            let results = futures_util::future::join_all((30 * round..30 * (round + 1)).map(publish)).await;
+            refused += results.iter().filter(|result| result.is_err()).count();
+            sleep(millis(10)).await;
+        }
+        let after = retained().await;
+        println!("{flood}: {after} of {before}");
+        assert!(refused > 0 && 100 * after >= 85 * before, "{after} of {before} beside {flood}");
+        for (history, (_, client)) in &servers {
+            client.publish_once(history, "room:0", "ada", "key", "hello").await.unwrap();
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! The calls on which message history is built.
 //!
-//! [`logs`](crate::cache::logs) describes what they read and change. For a history that keeps its logs as records,
-//! they convert the commands and the results; see `legacy_log`.
+//! [`logs`](crate::cache::logs) describes what they read and change. While a node of release 0.2.0 is in the cluster,
+//! the logs are kept as records, and these calls convert the results; see `legacy_log`.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use crate::cache::driver::Answer;
 use crate::cache::legacy_log::{self, FromRecords, LogCommand, forked_logs, head_identity, is_forked};
 use crate::cache::logs::{Appended, Command, Mark, Retention};
 use crate::cache::node::CacheNode;
-use crate::cache::operation::{self, Options, Outcome, ReadCommand, Reply, WriteCommand, log};
+use crate::cache::operation::{Options, Outcome, ReadCommand, Reply, WriteCommand, log};
 use crate::cache::{CacheError, PartitionId, Version};
 use crate::types::Group;
 
@@ -54,6 +54,12 @@ impl Cache {
         self.hosted.inspect_all(|node| node.lacks_majority(now)).contains(&true)
     }
 
+    /// Returns `true` if this node has used half of its memory for logs, or half of its quota of idempotency keys.
+    #[cfg(feature = "websocket")]
+    pub(crate) fn is_half_full(&self) -> bool {
+        self.hosted.is_half_full()
+    }
+
     /// Sets the limits of the logs that this node serves.
     pub(crate) fn set_retention(&self, retention: Retention) {
         self.hosted.change_all(|node| node.set_retention(retention));
@@ -63,34 +69,18 @@ impl Cache {
         log::partition_of(log, self.config())
     }
 
-    fn has_own_storage(&self) -> bool {
-        self.config().logs.has_own_storage
-    }
-
-    /// Returns `command` in the form that the primary expects. Only a log in records needs the caller's `retention`.
-    fn log_command(&self, command: Command, retention: Retention) -> operation::Command {
-        if self.has_own_storage() {
-            WriteCommand::Log(Box::new(command)).into()
-        } else {
-            WriteCommand::LegacyLog(Box::new(LogCommand::of(command, retention))).into()
-        }
-    }
-
     /// Runs a command on a log, and decodes its result.
     ///
     /// After [`CacheError::Busy`] an append may have been applied, because a congested link drops the result.
     pub(crate) async fn call_log<T: FromRecords>(
         &self,
         command: &Command,
-        retention: Retention,
         deadline: Duration,
     ) -> LogResult<T> {
         let cache = self.until_deadline(deadline)?;
         let partition = self.partition_of_log(&command.log);
-        self.log_result(
-            cache.call_and_wait(partition, self.log_command(command.clone(), retention)).await?,
-            command,
-        )
+        let write = WriteCommand::Log(Box::new(command.clone()));
+        self.log_result(cache.call_and_wait(partition, write.into()).await?, command)
     }
 
     /// Runs one step of the merge of a log in records, for the writer of `command`. Returns `true` if it was the last.
@@ -113,14 +103,13 @@ impl Cache {
     pub(crate) fn begin_append(
         &self,
         command: Command,
-        retention: Retention,
         deadline: Duration,
         then: impl FnOnce(Option<Answer>, bool) + Send + 'static,
     ) {
         let Ok(options) = self.check_open().and_then(|()| self.options()) else { return then(None, false) };
         let partition = self.partition_of_log(&command.log);
         let options = Options { deadline, ..options };
-        let write = self.log_command(command, retention);
+        let write = WriteCommand::Log(Box::new(command)).into();
         self.hosted.stats.record_start(&write);
         let then = |answer, has_waited| then(Some(answer), has_waited);
         self.hosted.begin_then(&self.driver, partition, write, options, then);
@@ -207,8 +196,7 @@ impl Cache {
         partition: PartitionId,
         clean_at: Option<&Version>,
     ) -> Option<(Version, Vec<Bytes>)> {
-        let imports =
-            self.has_own_storage() && self.hosted.inspect(partition, |node| node.imports_records(partition));
+        let imports = self.hosted.inspect(partition, |node| node.imports_records(partition));
         self.hosted.inspect_served(partition, |store| {
             if imports {
                 return Some((store.applied()?.clone(), legacy_log::logs_to_import(store)));
@@ -254,20 +242,23 @@ impl Cache {
 
     /// Tells a node that follows `logs` which of them it must read again. Each log comes with the identity of the head
     /// that the node has reached, which changes with every append and edit. Returns the indices of the logs whose head
-    /// differs from that, or `None` if this node does not serve `partition`.
+    /// differs from that, or `None` if this node does not serve `partition`. This counts as a use of the logs.
     pub(crate) fn differing_logs(
         &self,
         partition: PartitionId,
         logs: &[(Bytes, Mark)],
     ) -> Option<Vec<usize>> {
         self.check_partition(partition).ok()?;
+        let names = Vec::from_iter(logs.iter().map(|(log, _)| Group::from(&log[..])));
+        self.hosted.note_log_uses(&self.driver, partition, &names);
         self.hosted.inspect(partition, |node| {
             let store = node.served_store(partition)?;
             let planner = node.log_planner(partition, self.driver.now());
-            let differing = logs.iter().enumerate().filter(|(_, (log, known))| match &planner {
-                Some(planner) => !planner.check(&Group::from(&log[..]), *known),
-                None => head_identity(store, log) != Some(*known),
-            });
+            let differing =
+                names.iter().zip(logs).enumerate().filter(|(_, (name, (log, known)))| match &planner {
+                    Some(planner) => !planner.check(name, *known),
+                    None => head_identity(store, log) != Some(*known),
+                });
             Some(differing.map(|(index, _)| index).collect())
         })
     }

@@ -41,8 +41,14 @@ macro_rules! counters {
             pub reads_at_once: u64,
             /// Operations currently waiting for a result.
             pub pending: u64,
-            /// Keys that this node's primaries evicted because an owner was at its `max_memory`.
+            /// Keys that this node's primaries evicted because an owner was at its `max_memory`. A history counts each
+            /// time that it chooses a group.
             pub evictions: u64,
+            /// Messages of a history that this node's primaries have evicted.
+            pub messages_evicted: u64,
+            /// The sum of the ages that those messages had, in milliseconds. Divide its growth by theirs to learn how
+            /// long a full history keeps its messages.
+            pub evicted_age_ms: u64,
             /// Records that expired in this node's replicas.
             pub expirations: u64,
             /// The estimated heap memory of the cache on this node, which `max_memory` limits.

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::cache::logs::Mark;
+use crate::cache::logs::{self, Mark};
 
 /// The messages of one epoch. It ends where the next segment begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +30,12 @@ impl Extent {
     /// Creates the extent of a log without messages.
     pub(crate) fn empty(epoch: u64) -> Self {
         Self { segments: vec![Segment { epoch, first: 0, slots: 1 }], first: 1, last: 0 }
+    }
+
+    /// Returns the same offsets and epochs in the form of the history's own storage.
+    pub(super) fn converted(&self) -> logs::Extent {
+        let segments = self.segments.iter().map(|it| logs::Segment { epoch: it.epoch, first: it.first });
+        logs::Extent { segments: segments.collect(), floor: self.first.saturating_sub(1), last: self.last }
     }
 
     pub(super) fn segment_at(&self, offset: u64) -> Option<&Segment> {

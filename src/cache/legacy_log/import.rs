@@ -92,12 +92,7 @@ struct Import<'a> {
 
 impl Import<'_> {
     fn step(&self, planner: &logs::Planner<'_>, heads: Vec<Term>) -> ImportStep {
-        let segments = self.head.extent.segments.iter();
-        let extent = logs::Extent {
-            segments: segments.map(|it| logs::Segment { epoch: it.epoch, first: it.first }).collect(),
-            floor: self.head.extent.first.saturating_sub(1),
-            last: self.head.extent.last,
-        };
+        let extent = self.head.extent.converted();
         let run = self.run_after(planner.merged_through(&self.name, &extent).unwrap_or(0).max(extent.floor));
         let is_complete = run.through == extent.last;
         let receipts = self.receipts();
@@ -108,6 +103,7 @@ impl Import<'_> {
             extent,
             receipts: receipts.iter().cloned().chain(self.moved_appends()).collect(),
             past: self.past(),
+            is_used: false,
         };
         let mut pieces =
             vec![Piece::Head(self.name.clone(), Box::new(offered)), Piece::Run(self.name.clone(), run)];

@@ -1,5 +1,8 @@
 //! The commands that keep a history's logs as records of a cache, which is how release 0.2.0 stores them.
 //!
+//! They run only while a node of that release is in the cluster. Then [`import`] moves the logs to their own storage. The
+//! next release deletes this module, and must refuse a peer that still has records.
+//!
 //! # Terms
 //! These add to those of [`logs`](super::logs).
 //!

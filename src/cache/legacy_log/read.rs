@@ -9,7 +9,7 @@ use super::{
     Slot, Trailer,
 };
 use crate::cache::error::CacheError;
-use crate::cache::logs::{self, Content, Page, Query, Segment};
+use crate::cache::logs::{self, Content, Page, Query};
 use crate::types::VecMap;
 
 /// The result of a read.
@@ -69,8 +69,7 @@ impl LogPage {
         let after = self.start.saturating_sub(1);
         // The head does not know which messages have expired or been evicted. A read that begins among them does.
         let floor = if self.start > self.from { after } else { self.extent.first.saturating_sub(1) };
-        let segments = self.extent.segments.iter().map(|it| Segment { epoch: it.epoch, first: it.first });
-        let extent = logs::Extent { segments: segments.collect(), floor, last: self.extent.last };
+        let extent = logs::Extent { floor, ..self.extent.converted() };
         let through = after.saturating_add(self.payloads.len() as u64);
         let mut messages = Vec::with_capacity(self.payloads.len());
         for (offset, payload) in (self.start..=through).zip(std::mem::take(&mut self.payloads)) {

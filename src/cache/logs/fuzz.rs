@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Command, Level, LogOptions, Logs, Merge, Opening, Operation, Page, Piece, Planner, Retention, Time,
-    Transfer, Victim,
+    Command, Evicted, Level, LogOptions, Logs, Merge, Opening, Operation, Page, Piece, Planner, Retention,
+    Time, Transfer, Victim,
 };
 use crate::cache::version::Epoch;
 use crate::types::{Group, Incarnation, NodeId, Peer};
@@ -101,7 +101,7 @@ impl Replica {
                 operations.iter().for_each(|operation| self.apply(operation));
             }
             Input::Victims(victims) => {
-                let operation = self.planner()?.evict(&victims);
+                let operation = self.planner()?.evict(&victims, &mut Evicted::default());
                 self.apply(&operation);
             }
             Input::Page(page) => assert!(!page.is_sound() || page.split_after(page.through).1.is_empty()),

@@ -57,7 +57,7 @@ pub(crate) use options::{LogOptions, Retention};
 pub(crate) use page::{Content, Page, Query};
 pub(crate) use past::{Clearing, Past, Trace};
 pub(crate) use piece::{Head, Piece, Run};
-pub(crate) use planner::{Merge, Planner, Refusal, Tally};
+pub(crate) use planner::{Evicted, Merge, Planner, Refusal, Tally};
 #[cfg_attr(
     not(all(feature = "testing", feature = "history")),
     allow(unreachable_pub, reason = "exported by `testing`")

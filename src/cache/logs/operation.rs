@@ -76,6 +76,8 @@ pub(crate) enum Operation {
     Trim(Vec<(Group, Trim)>),
     /// Adopts keys in a merge.
     Keys(Vec<Key>),
+    /// Marks some logs as followed, which spares each once when an eviction would drop it.
+    Use(Vec<Group>),
 }
 
 /// Extends a log up to the offset `last`, and then raises its floor.
@@ -173,6 +175,7 @@ impl Operation {
                 Self::Clear(restart) => named(&restart.log, restart.kept.len()),
                 Self::Trim(trims) => trims.iter().map(|(log, _)| named(log, 1)).sum(),
                 Self::Keys(keys) => keys.len() * ITEM_BYTES,
+                Self::Use(logs) => logs.iter().map(|log| named(log, 1)).sum(),
             }
     }
 
@@ -183,7 +186,7 @@ impl Operation {
             | Self::Append(Addition { log, .. })
             | Self::Remove(Removal { log, .. })
             | Self::Clear(Restart { log, .. }) => Some(log),
-            Self::Open(_) | Self::Trim(_) | Self::Keys(_) => None,
+            Self::Open(_) | Self::Trim(_) | Self::Keys(_) | Self::Use(_) => None,
         }
     }
 
@@ -200,7 +203,7 @@ impl Operation {
     /// Moves all times to a clock that is at least `offset_us` microseconds ahead of this node's.
     pub(crate) fn translate(&mut self, offset_us: i64) {
         match self {
-            Self::Open(_) => {}
+            Self::Open(_) | Self::Use(_) => {}
             Self::Create { time, .. } => time.translate(offset_us),
             Self::Append(addition) => {
                 addition.messages.iter_mut().for_each(|message| message.translate(offset_us));

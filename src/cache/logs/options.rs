@@ -21,7 +21,7 @@ pub(crate) struct LogOptions {
     pub(crate) retention: Retention,
     /// A random number, from which this node derives the IDs that its primaries draw.
     pub(crate) seed: u64,
-    /// False if the history keeps its logs as records. Only tests set it, because no records can be imported yet.
+    /// False for a cache that is no history, and on a test's node that poses as release 0.2.0 and so keeps records.
     pub(crate) has_own_storage: bool,
     /// Only tests change them, to disable one rule and check that the fault is detected.
     pub(crate) rules: MergeRules,

@@ -28,6 +28,7 @@ pub(crate) struct Head {
     pub(crate) extent: Extent,
     pub(crate) receipts: Vec<Receipt>,
     pub(crate) past: Past,
+    pub(crate) is_used: bool,
 }
 
 /// All messages of a log in a range of offsets.

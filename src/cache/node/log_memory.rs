@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::any_replica::Replica;
 use super::shared::Shared;
 use super::tagged::Message;
-use crate::cache::logs::{Level, Logs, Time, Victim, Victims};
+use crate::cache::logs::{Evicted, Level, Logs, Planner, Time, Victim, Victims};
 use crate::cache::partition::PartitionId;
 use crate::cache::store::Store;
 use crate::runtime::timing::earliest;
@@ -53,7 +53,7 @@ enum Demand {
 /// The memory of the logs of one replica, or of a shard, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogUsage {
-    /// What they need once the requested evictions are complete, with the replication log.
+    /// What they need once the requested evictions are complete, with the replication log and the journal.
     pub(crate) demand: u64,
     /// What outdated replicas take in addition, while snapshots replace them.
     pub(crate) outdated: u64,
@@ -96,6 +96,7 @@ pub(super) struct LogMemory {
     recheck_at: Option<Duration>,
     /// The number of times that this shard's primaries have evicted from a log.
     evicted: u64,
+    evicted_messages: Evicted,
 }
 
 fn logs_of(replica: &Replica) -> Option<&Logs> {
@@ -124,7 +125,7 @@ impl LogUsage {
         let leaving_small =
             requested.filter(|request| request.is_only_small).map_or(0, |request| request.bytes);
         Self {
-            demand: logs.heap_bytes().saturating_sub(leaving) + replication,
+            demand: logs.heap_bytes().saturating_sub(leaving) + replication + store.journal_bytes(),
             outdated,
             small: logs.small_log_bytes().saturating_sub(leaving_small),
             keys: logs.key_bytes(),
@@ -154,6 +155,10 @@ impl LogMemory {
 
     pub(super) fn evicted(&self) -> u64 {
         self.evicted
+    }
+
+    pub(super) fn evicted_messages(&self) -> Evicted {
+        self.evicted_messages
     }
 
     /// Returns about the highest weight of a log that can be evicted.
@@ -207,7 +212,9 @@ impl LogMemory {
             match request.demand {
                 Demand::RefuseKeys => replica.store_mut().refuse_keys_until(now.saturating_add(KEY_REFUSAL)),
                 Demand::Evict(victims) => {
-                    if replica.trim_logs(|planner| Some(planner.evict(&victims)), context.base) {
+                    let evict =
+                        |planner: &Planner<'_>| Some(planner.evict(&victims, &mut self.evicted_messages));
+                    if replica.trim_logs(evict, context.base) {
                         self.evicted += victims.len() as u64;
                     }
                 }
@@ -250,14 +257,15 @@ impl LogMemory {
 
 // Commands.
 impl LogMemory {
-    /// Frees the memory that holds no current message: most of the replication logs, and with `drops_outdated` one
-    /// outdated replica.
+    /// Frees the memory that holds no current message: most of the replication logs, large journals, and with
+    /// `drops_outdated` one outdated replica.
     pub(super) fn reclaim(&mut self, mut drops_outdated: bool, now: Duration, shared: &mut Shared) {
         for index in 0..shared.replicas.len() {
             shared.with_replica(index, now, |replica, context| {
                 let replica = replica.plain_mut()?;
                 drops_outdated = drops_outdated && !replica.drop_outdated(context.base);
                 replica.reclaim(context.base);
+                replica.store_mut().drop_large_journal();
                 Some(())
             });
         }

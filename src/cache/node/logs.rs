@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::CacheNode;
 use super::log_memory::LogUsage;
-use crate::cache::logs::Level;
+use crate::cache::logs::{Evicted, Level};
 use crate::transport::Lane;
 
 // Memory; see `log_memory`.
@@ -21,6 +21,11 @@ impl CacheNode {
     /// partition.
     pub(crate) fn may_use_reserve(&self) -> bool {
         self.log_memory.may_use_reserve()
+    }
+
+    /// Returns the messages that this shard's primaries have evicted.
+    pub(crate) fn evicted_messages(&self) -> Evicted {
+        self.log_memory.evicted_messages()
     }
 
     /// Returns about the highest weight of a log that can be evicted, or of one with at most one message.
@@ -95,6 +100,22 @@ impl CacheNode {
         now: Duration,
     ) -> Option<crate::cache::logs::Planner<'_>> {
         self.served_store(partition)?.log_planner(&self.shared.settings.config, now)
+    }
+
+    /// Records that a follower has checked these logs of a partition that this node serves.
+    pub(crate) fn note_log_uses(
+        &mut self,
+        partition: crate::cache::PartitionId,
+        logs: &[crate::types::Group],
+        now: Duration,
+    ) {
+        let Some(index) = self.shared.replicas.index_of(partition) else { return };
+        for batch in logs.chunks(crate::cache::logs::BATCH_LEN) {
+            self.shared.with_replica(index, now, |replica, context| {
+                Some(replica.plain_mut()?.trim_logs(|planner| planner.note_uses(batch), context.base))
+            });
+        }
+        self.run_to_quiescence(now);
     }
 
     /// Returns the logs that finished merges have changed since the last call.

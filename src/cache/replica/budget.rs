@@ -16,6 +16,8 @@ use crate::runtime::sync::Mutex;
 
 /// How far a sender may run ahead of the rate.
 const BURST: Duration = Duration::from_millis(100);
+/// A chunk of a history's logs can have thousands of messages, so a burst of chunks would be one long step on both nodes.
+const LOG_BURST: Duration = Duration::from_millis(1);
 
 /// The rate limiter for a cache's snapshots. It holds the time at which all reservations end. Clones share
 /// that state, so all shards of a cache on one node share one rate.
@@ -30,10 +32,10 @@ fn time_of(bytes: usize, rate: u64) -> Duration {
 
 impl Budget {
     /// Reserves the next free slot for an estimated `bytes`, at `rate` bytes per second.
-    fn reserve(&self, now: Duration, bytes: usize, rate: u64) -> Slot {
+    fn reserve(&self, now: Duration, bytes: usize, rate: u64, burst: Duration) -> Slot {
         let time = time_of(bytes, rate);
         let mut spent = self.0.lock();
-        let at = spent.saturating_sub(BURST);
+        let at = spent.saturating_sub(burst);
         *spent = (*spent).max(now).saturating_add(time);
         Slot { at, time, budget: self.clone() }
     }
@@ -92,7 +94,7 @@ impl PacedSnapshot {
         if self.finished {
             return None;
         }
-        let slot = self.take_due_slot(store, ctx)?;
+        let slot = self.take_due_slot(store, BURST, ctx)?;
         let chunk = store.chunk(self.cursor.as_ref(), ctx.config.chunk_bytes);
         slot.spend(chunk.entries.iter().map(entry_len).sum(), ctx.config.transfer_rate);
         self.finished = chunk.next.is_none();
@@ -107,17 +109,22 @@ impl PacedSnapshot {
         store: &Store,
         ctx: Context<'_>,
     ) -> Option<Vec<Piece>> {
-        let slot = self.take_due_slot(store, ctx)?;
+        let slot = self.take_due_slot(store, LOG_BURST, ctx)?;
         let pieces = logs.next_chunk(store.logs()?, ctx.config.chunk_bytes, Time::at(ctx.now));
         slot.spend(pieces.iter().map(Piece::wire_len).sum(), ctx.config.transfer_rate);
         Some(pieces)
     }
 
     /// Reserves the time for the next chunk, unless it has a reservation. Returns that once it is due.
-    fn take_due_slot(&mut self, store: &Store, ctx: Context<'_>) -> Option<Slot> {
+    fn take_due_slot(&mut self, store: &Store, burst: Duration, ctx: Context<'_>) -> Option<Slot> {
         self.slot.get_or_insert_with(|| {
             let store_bytes = usize::try_from(store.bytes()).unwrap_or(usize::MAX);
-            ctx.budget.reserve(ctx.now, store_bytes.min(ctx.config.chunk_bytes), ctx.config.transfer_rate)
+            ctx.budget.reserve(
+                ctx.now,
+                store_bytes.min(ctx.config.chunk_bytes),
+                ctx.config.transfer_rate,
+                burst,
+            )
         });
         self.slot.take_if(|slot| slot.at <= ctx.now)
     }
@@ -137,17 +144,18 @@ mod tests {
         let (budget, now) = (Budget::default(), ms(1000));
         let other = budget.clone();
         // At this rate, 100 bytes take 100 ms.
-        let slots: Vec<Slot> = [&budget, &other, &budget].map(|budget| budget.reserve(now, 100, 1000)).into();
+        let slots: Vec<Slot> =
+            [&budget, &other, &budget].map(|budget| budget.reserve(now, 100, 1000, BURST)).into();
         assert_eq!(slots.iter().map(|slot| slot.at).collect::<Vec<_>>(), [ms(0), ms(1000), ms(1100)]);
         for slot in slots {
             slot.spend(100, 1000);
         }
-        drop(other.reserve(now, 1_000_000, 1000));
-        assert_eq!(budget.reserve(now, 1, 1000).at, ms(1200), "an unused slot is refunded");
-        budget.reserve(now, 1000, 1000).spend(100, 1000);
-        assert_eq!(budget.reserve(now, 1, 1000).at, ms(1300), "an overestimate is refunded");
+        drop(other.reserve(now, 1_000_000, 1000, BURST));
+        assert_eq!(budget.reserve(now, 1, 1000, BURST).at, ms(1200), "an unused slot is refunded");
+        budget.reserve(now, 1000, 1000, BURST).spend(100, 1000);
+        assert_eq!(budget.reserve(now, 1, 1000, BURST).at, ms(1300), "an overestimate is refunded");
         assert_eq!(
-            budget.reserve(ms(60_000), 1, 1000).at,
+            budget.reserve(ms(60_000), 1, 1000, BURST).at,
             ms(1300),
             "after an idle period the slot is due immediately"
         );

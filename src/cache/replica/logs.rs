@@ -139,7 +139,7 @@ impl Replica {
         ctx: Context<'_>,
     ) -> Result<Reply, CacheError> {
         let outcome = step.outcome();
-        let mut merge = Merge::default();
+        let mut merge = Merge::of_import();
         for piece in step.pieces {
             self.merge_piece(&mut merge, piece, ctx)?;
         }

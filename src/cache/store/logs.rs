@@ -3,8 +3,12 @@
 use std::time::Duration;
 
 use super::Store;
+use super::journal::Journal;
 use crate::cache::config::CacheConfig;
 use crate::cache::logs::{Logs, Opening, Operation, Piece, Planner, Time};
+
+/// On a full node, a journal may take the memory of its logs divided by this.
+const JOURNAL_DIVISOR: u64 = 64;
 
 impl Store {
     #[inline]
@@ -20,6 +24,11 @@ impl Store {
     #[inline]
     pub(crate) fn log_bytes(&self) -> u64 {
         self.logs().map_or(0, Logs::heap_bytes)
+    }
+
+    #[inline]
+    pub(crate) fn journal_bytes(&self) -> u64 {
+        self.journal.as_deref().map_or(0, Journal::heap_bytes)
     }
 
     /// Returns the number of records and of messages in the logs.
@@ -46,6 +55,13 @@ impl Store {
     pub(crate) fn install_logs(&mut self, pieces: &[Piece]) {
         for piece in pieces {
             self.logs.get_or_insert_default().install(piece);
+        }
+    }
+
+    /// Ends the journal if it is large beside the logs. Their followers then compare all of them once.
+    pub(crate) fn drop_large_journal(&mut self) {
+        if self.logs.is_some() && self.journal_bytes() > self.log_bytes() / JOURNAL_DIVISOR {
+            self.journal = None;
         }
     }
 

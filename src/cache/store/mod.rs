@@ -715,7 +715,7 @@ impl Store {
             + self.slots.len() as u64 * costs.per_key()
             + self.tombstone_heap_bytes()
             + self.retention.merge_heap_bytes()
-            + self.journal.as_deref().map_or(0, Journal::heap_bytes)
+            + self.journal_bytes()
             + self.log_bytes()
             + indexes as u64
     }

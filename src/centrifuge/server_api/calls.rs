@@ -17,7 +17,6 @@ use crate::centrifuge::server::{Server, user_group};
 use crate::centrifuge::{Encoding, codes, data, queries};
 use crate::driver::member::Farewell;
 use crate::http_api::bodies::Share;
-use crate::http_api::histories::SENDER;
 use crate::http_api::pages::Pages;
 use crate::runtime::sync::Mutex;
 use crate::websocket::{HandlerError, Refusal, is_close_code, prefix};
@@ -153,13 +152,11 @@ impl<'a> Calls<'a> {
             self.muster().broadcast(name, payload.clone()).await?;
             return Ok(Outcome::Done {});
         };
-        let stored = match (skip_history, key.is_empty()) {
-            (true, _) => return Err(codes::unsupported("`skip_history` on a channel with history")),
-            (false, true) => history.store(name.into(), payload.clone().into()).await?,
-            (false, false) => {
-                history.publish_as(SENDER, name.into(), key.as_bytes(), payload.clone()).await?
-            }
-        };
+        if *skip_history {
+            return Err(codes::unsupported("`skip_history` on a channel with history"));
+        }
+        let key = Some(key.as_bytes()).filter(|key| !key.is_empty());
+        let stored = history.store(name.into(), key, payload.clone().into()).await?;
         Ok(Outcome::Stored {
             offset: stored.published.position.offset(),
             epoch: queries::epoch_text(stored.channel_epoch),

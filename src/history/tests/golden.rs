@@ -54,7 +54,8 @@ fn queries() {
 async fn the_replies_to_a_comparison() {
     let muster = Muster::builder("chat").transport(Network::new().node("a")).start().await.unwrap();
     let history = muster.history("rooms").await.unwrap();
-    let end = history.publish("g", "p").await.unwrap().mark;
+    let stored = history.store("g".into(), None, "p".into()).await.unwrap();
+    let end = stored.published.position.mark.with_stamp(stored.channel_epoch);
     let config = history.0.config.cache_config();
     let node = peer("a").node;
     let logs = vec![(Bytes::from("g"), end), (Bytes::from("g"), Mark { offset: 9, ..end })];

@@ -280,6 +280,9 @@ fn cache(table: &mut Table, driver: &Driver, cache: &crate::cache::driver::Hoste
     table.one("muster_cache_uncached_loads_total", "Loads returned but not stored.", stats.loads_uncached);
     let removals = [("evicted", stats.evictions), ("expired", stats.expirations)];
     table.by("muster_cache_removals_total", "Records that the cache removed by itself.", "cause", &removals);
+    table.one("muster_cache_evicted_messages_total", "History messages evicted.", stats.messages_evicted);
+    let age_seconds = stats.evicted_age_ms / 1000;
+    table.one("muster_cache_evicted_age_seconds_total", "The sum of those messages' ages.", age_seconds);
     table.one("muster_cache_memory_bytes", "The heap that max_memory limits.", stats.memory_bytes);
     table.one("muster_cache_data_losses_total", "Partitions that continued after a loss.", stats.data_losses);
     table.one("muster_cache_conflicts_total", "Writes discarded by a merge.", stats.conflicts);

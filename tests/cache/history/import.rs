@@ -1,7 +1,7 @@
 //! The upgrade from records to the history's own storage, with nodes that pose as release 0.2.0.
 
 use muster_router::Config;
-use muster_router::testing::history::{posing_as_older, record_count, with_own_storage};
+use muster_router::testing::history::{posing_as_older, record_count};
 use muster_router::transport::memory::Fault;
 
 use super::*;
@@ -19,11 +19,16 @@ struct Node {
 
 impl Node {
     async fn start(network: &Network, name: &str, release: Release) -> Self {
-        let is_new = release == Release::New;
-        let config = if is_new { Config::default() } else { posing_as_older(Config::default()) };
+        Self::start_with(network, name, release, HistoryConfig::new("h").max_messages(1500)).await
+    }
+
+    async fn start_with(network: &Network, name: &str, release: Release, history: HistoryConfig) -> Self {
+        let config = match release {
+            Release::Old => posing_as_older(Config::default()),
+            Release::New => Config::default(),
+        };
         let muster = Muster::builder("s").config(config).transport(network.node(name)).start().await.unwrap();
-        let config = with_own_storage(HistoryConfig::new("h").max_messages(1500), is_new);
-        Self { history: muster.history(config).await.unwrap(), muster }
+        Self { history: muster.history(history).await.unwrap(), muster }
     }
 
     async fn join(network: &Network, name: &str, release: Release) -> Self {
@@ -159,6 +164,47 @@ async fn a_rollout_imports_every_group() {
 async fn a_crash_during_the_import_loses_nothing() {
     for millis in [0, 100, 300, 500, 700, 1000] {
         upgrade(Some(Duration::from_millis(millis))).await;
+    }
+}
+
+// Catches: imported logs that fit only while the reserve is in use.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_full_history_fits_in_half_as_much_again() {
+    let rooms = Vec::from_iter((0..128).map(|number| format!("room:{number}")));
+    for len in [100, 16 << 10] {
+        let network = Network::new();
+        network.rule("*", "*", Fault::Delay(SECOND / 1000..SECOND / 500));
+        let join = async |name, release, max_memory| {
+            let node =
+                Node::start_with(&network, name, release, HistoryConfig::new("h").max_memory(max_memory))
+                    .await;
+            sleep(10 * SECOND).await;
+            node
+        };
+        let mut nodes = join_all(NAMES.map(|name| join(name, Release::Old, 8 << 20))).await;
+        for batch in rooms.chunks(if len > 1000 { 4 } else { 128 }).cycle() {
+            if nodes.iter().any(|node| node.history.stats().evictions > 0) {
+                break;
+            }
+            join_all(
+                batch.iter().map(|room| nodes[0].history.publish(room, vec![7; len]).map(Result::unwrap)),
+            )
+            .await;
+        }
+        sleep(5 * SECOND).await;
+        let counts = async |history: &History| {
+            let read = |room| history.read(room, Start::Last(9999), 9999).map(Result::unwrap);
+            join_all(rooms.iter().map(|room| read(room).map(|page| page.messages.len()))).await
+        };
+        let before = counts(&nodes[0].history).await;
+        for name in NAMES {
+            nodes.remove(0).leave().await;
+            nodes.push(join(name, Release::New, 12 << 20).await);
+        }
+        sleep(700 * SECOND).await;
+        assert!(nodes.iter().all(|node| record_count(&node.history) == 0));
+        assert_eq!(counts(&nodes[0].history).await, before, "messages of {len} bytes");
     }
 }
 

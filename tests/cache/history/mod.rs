@@ -9,10 +9,11 @@ mod headers;
 mod import;
 mod lag;
 mod memory;
-#[cfg(feature = "testing")]
-mod own_storage;
 mod pages;
 mod quiet;
+#[cfg(feature = "testing")]
+mod records;
+mod retention;
 mod splits;
 
 use std::ops::Range;

@@ -14,7 +14,8 @@
 //! | zones, removals | [`zones`], [`removals`] | [`zone_checks`], [`removal_checks`] |
 //!
 //! `.ci/released` builds the old node from the repository's history, so the nodes' files use only the API and the
-//! dependencies of 0.2.0. [`refusals`] tests the release before it, from which there is no upgrade.
+//! dependencies of 0.2.0. [`full_history_checks`] upgrades a history that has no memory left. [`refusals`] tests the
+//! release before 0.2.0, from which there is no upgrade.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
 
@@ -22,6 +23,9 @@ mod actor_checks;
 mod actors;
 mod addition_checks;
 mod additions;
+mod full_history;
+#[cfg(feature = "testing")]
+mod full_history_checks;
 mod node;
 mod observer;
 mod owners;

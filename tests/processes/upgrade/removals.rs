@@ -4,6 +4,7 @@
 
 use muster_router::{Inbox, Muster, Removal};
 
+use super::full_history::FullHistory;
 use super::{actors, zones};
 
 const USER: &str = "user";
@@ -12,8 +13,10 @@ const ROOM: &str = "forbidden";
 /// Runs the node, with all its parts.
 pub(crate) fn run() {
     let mut member = None;
+    let mut full_history = FullHistory::default();
     actors::run(async |node, command| match zones::obey(node, command) {
         Some(answer) => Some(answer),
+        None if command[0] == "full" => Some(full_history.obey(node, &command[1..]).await),
         None => obey(&node.muster, &mut member, command).await,
     });
 }

@@ -10,17 +10,26 @@ mod world;
 
 use muster_router::history::HistoryConfig;
 use muster_router::testing::cache::{draw_majority, draw_zones};
-use muster_router::testing::history::{MergeMutation, Mutation, has_own_storage};
+use muster_router::testing::history::{MergeMutation, Mutation};
 
 use crate::runner::{number, sized};
-use world::{Scenario, run};
+use world::{Release, Scenario, run};
+
+/// A cluster keeps records for as long as it has a node of release 0.2.0.
+const RELEASES: [Release; 2] = [Release::Current, Release::Older];
 
 fn sweep(scenario: Scenario, test: &str) {
+    for release in RELEASES {
+        sweep_from(release, scenario, test);
+    }
+}
+
+fn sweep_from(release: Release, scenario: Scenario, test: &str) {
     let first = number("SIM_SEED").unwrap_or(1);
     let (mut published, mut received, mut resets, mut moved, mut removed) = (0, 0, 0, 0, 0);
     for seed in first..first + number("SIM_RUNS").unwrap_or(sized(1, 100)) {
         let seed = draw_majority(draw_zones(seed));
-        let report = run(scenario, seed, &|config| config).unwrap_or_else(|failure| {
+        let report = run(release, scenario, seed, &|config| config).unwrap_or_else(|failure| {
             panic!(
                 "{failure}\nreplay: SIM_SEED={seed} SIM_RUNS=1 cargo test --all-features --test simulator \
                  history::{test}"
@@ -33,7 +42,7 @@ fn sweep(scenario: Scenario, test: &str) {
         removed += report.removed;
     }
     println!(
-        "{scenario:?}: {published} published, {received} received, {resets} resets, {moved} moved, {removed} removed"
+        "{scenario:?}, {release:?}: {published} published, {received} received, {resets} resets, {moved} moved, {removed} removed"
     );
     // Subscribers never see the messages that a clear takes before they arrive.
     assert!(published > 0 && received > if scenario.has_edits() { 0 } else { published });
@@ -130,22 +139,36 @@ fn a_side_that_accepts_the_loss_keeps_its_messages() {
     sweep(Scenario::AcceptedLoss, "a_side_that_accepts");
 }
 
+// Catches: a message, position or key that the import loses or doubles, also beside a fault.
+#[test]
+fn an_upgrade_with_a_fault_during_the_import_causes_no_reset() {
+    sweep_from(Release::Older, Scenario::Upgrade, "an_upgrade_with");
+}
+
 fn is_caught(mutation: Mutation, scenario: Scenario, by: &[&str]) {
-    search(mutation, &|config| mutation.apply(config), scenario, by);
+    for release in RELEASES {
+        search(release, mutation, &|config| mutation.apply(config), scenario, by);
+    }
+}
+
+fn is_caught_in_merges(release: Release, mutation: MergeMutation, scenario: Scenario, by: &[&str]) {
+    search(release, mutation, &|config| mutation.apply(config), scenario, by);
 }
 
 fn search(
+    release: Release,
     mutation: impl std::fmt::Debug,
     apply: &dyn Fn(HistoryConfig) -> HistoryConfig,
     scenario: Scenario,
     by: &[&str],
 ) {
-    let failure =
-        (number("SIM_SEED").unwrap_or(1)..).take(200).find_map(|seed| run(scenario, seed, apply).err());
-    let failure = failure.unwrap_or_else(|| panic!("{mutation:?} was not caught"));
+    let failure = (number("SIM_SEED").unwrap_or(1)..)
+        .take(200)
+        .find_map(|seed| run(release, scenario, seed, apply).err());
+    let failure = failure.unwrap_or_else(|| panic!("{mutation:?} was not caught in {release:?}"));
     println!("{mutation:?}: seed {}: {}", failure.seed, failure.violation);
     assert!(by.iter().any(|name| failure.violation.starts_with(name)), "{failure}");
-    if let Err(unmutated) = run(scenario, failure.seed, &|config| config) {
+    if let Err(unmutated) = run(release, scenario, failure.seed, &|config| config) {
         panic!("the seed also fails without {mutation:?}: {unmutated}");
     }
 }
@@ -213,8 +236,9 @@ mod mutations {
             #[test]
             #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
             fn $test() {
-                let mutation = MergeMutation::$mutation;
-                search(mutation, &|config| mutation.apply(config), Scenario::$scenario, &$by);
+                for release in RELEASES {
+                    is_caught_in_merges(release, MergeMutation::$mutation, Scenario::$scenario, &$by);
+                }
             }
         )*};
     }
@@ -235,18 +259,18 @@ mod mutations {
         unmarked: Unmarked by ["unmarked"],
     }
 
-    // Records wait for a read to merge them, and have no generation.
+    // Only records wait for a read to merge them.
     #[test]
     #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
-    fn no_sweep_or_keep_generation() {
-        let cases = match has_own_storage() {
-            false => vec![(MergeMutation::NoSweep, Scenario::Splits, "unmerged")],
-            true => [Scenario::Splits, Scenario::AcceptedLoss, Scenario::Chaos]
-                .map(|scenario| (MergeMutation::KeepGeneration, scenario, "channel"))
-                .into(),
-        };
-        for (mutation, scenario, by) in cases {
-            search(mutation, &|config| mutation.apply(config), scenario, &[by]);
+    fn no_sweep() {
+        is_caught_in_merges(Release::Older, MergeMutation::NoSweep, Scenario::Splits, &["unmerged"]);
+    }
+
+    #[test]
+    #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+    fn keep_generation() {
+        for scenario in [Scenario::Splits, Scenario::AcceptedLoss, Scenario::Chaos] {
+            is_caught_in_merges(Release::Current, MergeMutation::KeepGeneration, scenario, &["channel"]);
         }
     }
 }
@@ -254,5 +278,8 @@ mod mutations {
 // Catches: a partition that stalls because all its owners have restarted, and the candidate knows only their new config
 #[test]
 fn nodes_that_restart_while_the_survivor_is_frozen_serve_every_partition() {
-    run(Scenario::Chaos, 1_798_433_431, &|config| config).unwrap_or_else(|failure| panic!("{failure}"));
+    for release in RELEASES {
+        run(release, Scenario::Chaos, 1_798_433_431, &|config| config)
+            .unwrap_or_else(|failure| panic!("{failure}"));
+    }
 }

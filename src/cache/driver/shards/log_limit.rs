@@ -40,7 +40,7 @@ pub(super) struct SharedUsage {
 
 #[derive(Debug, Default)]
 pub(super) struct LogLimit {
-    /// `None` unless the cache has logs.
+    /// `None` unless the cache is a history.
     max_memory: Option<u64>,
     /// The bytes that the partitions need without any log.
     fixed_bytes: u64,
@@ -81,6 +81,14 @@ impl LogLimit {
 
     fn capacity(&self) -> u64 {
         self.max_memory.unwrap_or(u64::MAX).saturating_sub(self.fixed_bytes)
+    }
+
+    /// Returns `true` if half of the limit or of the quota is in use. `record_bytes` is the memory of the logs that are
+    /// kept as records.
+    #[cfg(all(feature = "history", feature = "websocket"))]
+    pub(super) fn is_half_full(&self, record_bytes: u64) -> bool {
+        let usage = self.usage();
+        usage.demand + record_bytes >= self.limit() / 2 || usage.keys >= self.key_quota() / 2
     }
 
     fn excess(&self) -> u64 {

@@ -84,7 +84,7 @@ impl Eviction {
         update_sum(&self.sum.credit, &shard.credit, usage.credit);
     }
 
-    fn demand(&self) -> u64 {
+    pub(super) fn demand(&self) -> u64 {
         self.sum.bytes.load(Ordering::Relaxed)
     }
 

@@ -396,6 +396,21 @@ impl HostedCache {
         });
     }
 
+    /// See [`CacheNode::note_log_uses`].
+    #[cfg(feature = "history")]
+    pub(crate) fn note_log_uses(
+        &self,
+        driver: &Driver,
+        partition: PartitionId,
+        logs: &[crate::types::Group],
+    ) {
+        let mut effects = Effects::default();
+        self.step(driver, self.cell(partition), &mut effects, |state| {
+            state.node.note_log_uses(partition, logs, driver.now());
+        });
+        effects.carry_out(driver, self);
+    }
+
     /// Handles a change of the committed view.
     pub(super) fn view_changed(&self, driver: &Driver) {
         self.step_all(driver, |state| state.read_view(driver));
@@ -572,6 +587,9 @@ impl HostedCache {
         stats.reads_at_once = immediate_reads;
         self.inspect_all(|node| {
             stats.evictions += node.evictions();
+            let evicted = node.evicted_messages();
+            stats.messages_evicted += evicted.count;
+            stats.evicted_age_ms = stats.evicted_age_ms.saturating_add(evicted.age_ms);
             stats.expirations += node.expirations();
             stats.memory_bytes += node.heap_bytes();
         });
@@ -583,6 +601,12 @@ impl HostedCache {
 impl HostedCache {
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
+    }
+
+    /// See [`LogLimit::is_half_full`].
+    #[cfg(all(feature = "history", feature = "websocket"))]
+    pub(crate) fn is_half_full(&self) -> bool {
+        self.log_limit.is_half_full(self.eviction.demand())
     }
 
     /// Returns `true` if the cache is closed or has no data left to hand over.

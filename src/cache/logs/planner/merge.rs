@@ -48,13 +48,14 @@ pub(crate) struct Merge {
     loser: Option<Loser>,
     steps: VecDeque<Step>,
     tally: Tally,
+    is_import: bool,
 }
 
 #[derive(Debug)]
 struct Loser {
     name: Group,
     head: Box<Head>,
-    /// True if this merge has created the winner and not yet extended it, so that no reader has seen its first epoch.
+    /// True while no reader has seen the winner's first epoch, and this merge has not extended it.
     is_winner_new: bool,
 }
 
@@ -69,6 +70,11 @@ enum Step {
 }
 
 impl Merge {
+    /// Starts the merge of a log in records. No reader has seen its winner, even if an earlier primary has created that.
+    pub(crate) fn of_import() -> Self {
+        Self { is_import: true, ..Self::default() }
+    }
+
     /// Takes the next piece of the offer. Ignores one that a faulty peer has got wrong.
     pub(crate) fn handle_piece(&mut self, piece: Piece) {
         match piece {
@@ -119,7 +125,11 @@ impl Merge {
                 if keys.is_empty() { None } else { Some(Operation::Keys(keys)) }
             }
             Step::Create => {
-                let loser = self.loser.as_mut().filter(|loser| planner.logs.get(&loser.name).is_none())?;
+                let loser = self.loser.as_mut()?;
+                if let Some(winner) = planner.logs.get(&loser.name) {
+                    loser.is_winner_new |= self.is_import && winner.extent().last == 0;
+                    return None;
+                }
                 loser.is_winner_new = true;
                 Some(Operation::Create { log: loser.name.clone(), id: planner.draw(), time: planner.now })
             }

@@ -24,6 +24,7 @@ use super::storage::{Limits, Log};
 use super::{Action, Command, LogOptions, Logs, Mark, Opening, Operation, Page, Query, Time};
 use crate::types::Group;
 pub(crate) use merge::{Merge, Tally};
+pub(crate) use upkeep::Evicted;
 
 /// A read renews the time of a log if that is this old.
 const RENEWAL_AGE: Duration = Duration::from_secs(86_400);
@@ -96,10 +97,9 @@ impl<'a> Planner<'a> {
         Ok((operations, result))
     }
 
-    /// Returns `true` if a follower that has reached `identity` need not read the log. That counts as a use of it.
+    /// Returns `true` if a follower that has reached `identity` need not read the log.
     pub(crate) fn check(&self, name: &Group, identity: Mark) -> bool {
         let Some(log) = self.logs.get(name) else { return false };
-        log.note_use();
         let stamp = log.past().stamp ^ self.logs.channel_epoch(log.id());
         log.extent().end().with_stamp(stamp) == identity && !self.needs_renewal(log)
     }

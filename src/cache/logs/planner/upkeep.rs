@@ -15,6 +15,14 @@ const SPARED_TIME: Duration = Duration::from_secs(65);
 /// The most logs that one page of a listing visits.
 const LISTING_LEN: usize = 4096;
 
+/// Some evicted messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Evicted {
+    pub(crate) count: u64,
+    /// The sum of their ages.
+    pub(crate) age_ms: u64,
+}
+
 impl Planner<'_> {
     /// Plans to trim some expired messages, and to drop some empty logs that have been idle for long.
     pub(crate) fn expire(&self) -> Option<Operation> {
@@ -34,14 +42,27 @@ impl Planner<'_> {
         if trims.is_empty() { None } else { Some(Operation::Trim(trims)) }
     }
 
+    /// Plans to record that a follower has checked these logs. A read does not count as a use, or a flood of short
+    /// subscriptions would rank with the lasting ones.
+    pub(crate) fn note_uses(&self, names: &[Group]) -> Option<Operation> {
+        let is_unused = |name: &&Group| self.logs.get(name).is_some_and(|log| !log.is_used());
+        let unused = Vec::from_iter(names.iter().filter(is_unused).cloned());
+        if unused.is_empty() { None } else { Some(Operation::Use(unused)) }
+    }
+
     /// Plans the eviction of `victims`, which any replica may have chosen. The operation may be empty. A backup still
-    /// needs it, as the answer to its request.
-    pub(crate) fn evict(&self, victims: &[(Group, Victim)]) -> Operation {
+    /// needs it, as the answer to its request. Adds its messages to `evicted`.
+    pub(crate) fn evict(&self, victims: &[(Group, Victim)], evicted: &mut Evicted) -> Operation {
         let mut trims = Vec::new();
         for (name, victim) in victims.iter().take(BATCH_LEN) {
             let Some(log) = self.logs.get(name) else { continue };
             let trim = match *victim {
                 Victim::Messages(mark) if log.extent().contains(mark) && mark.offset > log.extent().floor => {
+                    for entry in log.entries_from(0).take_while(|entry| entry.offset <= mark.offset) {
+                        let age_ms = u64::try_from(self.now.since(entry.time)).unwrap_or(0);
+                        evicted.count += 1;
+                        evicted.age_ms = evicted.age_ms.saturating_add(age_ms);
+                    }
                     Trim::Floor(mark.offset)
                 }
                 Victim::Log { seq } if seq == log.seq() && log.is_used() => {

@@ -1,7 +1,6 @@
 //! One log: its extent, its messages, and the receipts of its writers.
 
 use std::borrow::Cow;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::block::Entry;
 use super::messages::{Garbage, Limits, Messages};
@@ -11,7 +10,8 @@ use crate::cache::logs::past::Past;
 use crate::cache::logs::piece::{Head, Run};
 use crate::cache::logs::{BATCH_BYTES, BATCH_LEN, Extent, Page, Query, Segment, Time};
 
-/// The part that a log gets with its first write. A read of an unknown group must not cost this much.
+/// The part that a log has only while it needs it. A group that was only read, or whose messages have expired, must not
+/// cost this much.
 #[derive(Debug)]
 struct Body {
     extent: Extent,
@@ -23,21 +23,24 @@ struct Body {
 /// Methods are getters and commands.
 #[derive(Debug)]
 pub(crate) struct Log {
-    /// It is also the epoch of a log without a body.
     id: u64,
     /// The sequence number of the last write to this log.
     seq: u64,
     /// When the log was last written or renewed.
     time: Time,
     body: Option<Box<Body>>,
-    /// True if this replica has answered a follower's check since the last renewal. It is not replicated.
-    is_used: AtomicBool,
+    /// Without a body, the log has one segment of `epoch`, from the offset `first` to `last`, and all of it is trimmed.
+    epoch: u64,
+    first: u8,
+    last: u32,
+    /// True if a follower has checked the log since its last renewal.
+    is_used: bool,
 }
 
 // Getters.
 impl Log {
     pub(in crate::cache::logs) fn new(id: u64, seq: u64, time: Time) -> Self {
-        Self { id, seq, time, body: None, is_used: AtomicBool::new(false) }
+        Self { id, seq, time, body: None, epoch: id, first: 0, last: 0, is_used: false }
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -62,13 +65,7 @@ impl Log {
     }
 
     pub(crate) fn is_used(&self) -> bool {
-        self.is_used.load(Ordering::Relaxed)
-    }
-
-    /// Records a follower's check, which spares an empty log at its next eviction. A read does not, or a flood of short
-    /// subscriptions would rank with the lasting ones.
-    pub(crate) fn note_use(&self) {
-        self.is_used.store(true, Ordering::Relaxed);
+        self.is_used
     }
 
     pub(in crate::cache::logs) fn past(&self) -> &Past {
@@ -83,7 +80,10 @@ impl Log {
     pub(crate) fn extent(&self) -> Cow<'_, Extent> {
         match &self.body {
             Some(body) => Cow::Borrowed(&body.extent),
-            None => Cow::Owned(Extent::empty(self.id)),
+            None => {
+                let segments = vec![Segment { epoch: self.epoch, first: self.first.into() }];
+                Cow::Owned(Extent { segments, floor: self.last.into(), last: self.last.into() })
+            }
         }
     }
 
@@ -93,9 +93,9 @@ impl Log {
     }
 
     pub(super) fn head(&self, now: Time) -> Head {
-        let Self { id, seq, time, .. } = *self;
+        let Self { id, seq, time, is_used, .. } = *self;
         let (extent, past) = (self.extent().into_owned(), self.past().clone());
-        Head { id, seq, time, extent, receipts: self.receipts(now).cloned().collect(), past }
+        Head { id, seq, time, extent, receipts: self.receipts(now).cloned().collect(), past, is_used }
     }
 
     /// Returns the last messages up to the offset `through`, about `max_bytes` of them.
@@ -141,7 +141,7 @@ impl Log {
 
     /// Returns the offset before the last `count` messages.
     pub(crate) fn before_last(&self, count: u64) -> u64 {
-        let Some(Body { extent, messages, .. }) = self.body.as_deref() else { return 0 };
+        let Some(Body { extent, messages, .. }) = self.body.as_deref() else { return self.last.into() };
         let len = messages.len() as u64;
         let has_every_offset = len == extent.last - extent.floor;
         if count >= len {
@@ -179,13 +179,13 @@ impl Log {
 impl Log {
     /// Creates the log of a snapshot, which still lacks its messages.
     pub(super) fn from_head(head: &Head) -> Self {
-        let mut log = Self::new(head.id, head.seq, head.time);
+        let mut log = Self { is_used: head.is_used, ..Self::new(head.id, head.seq, head.time) };
         let past = Some(&head.past).filter(|past| *past != Past::NONE);
-        let needs_body = head.extent != Extent::empty(head.id) || !head.receipts.is_empty() || past.is_some();
-        if needs_body && head.extent.is_sound() {
+        if head.extent.is_sound() {
             let (extent, receipts) = (head.extent.clone(), head.receipts.as_slice().into());
             let past = past.cloned().map(Box::new);
             log.body = Some(Box::new(Body { extent, messages: Messages::default(), receipts, past }));
+            log.drop_unneeded_body();
         }
         log
     }
@@ -211,10 +211,28 @@ impl Log {
         }
     }
 
+    /// Call it after each write.
+    pub(super) fn drop_unneeded_body(&mut self) {
+        let Some(Body { extent, receipts, past: None, .. }) = self.body.as_deref() else { return };
+        if let [segment] = extent.segments[..]
+            && let Ok(first) = u8::try_from(segment.first)
+            && let Ok(last) = u32::try_from(extent.last)
+            && extent.floor == extent.last
+            && receipts.is_empty()
+        {
+            (self.epoch, self.first, self.last) = (segment.epoch, first, last);
+            self.body = None;
+        }
+    }
+
     /// Sets the log's time to `time`, if that is later. A use from now on counts as a new one.
     pub(super) fn renew(&mut self, time: Time) {
         self.time = self.time.max(time);
-        *self.is_used.get_mut() = false;
+        self.is_used = false;
+    }
+
+    pub(super) fn note_use(&mut self) {
+        self.is_used = true;
     }
 
     pub(super) fn append(&mut self, addition: &Addition, garbage: &mut Garbage) {
@@ -295,10 +313,11 @@ impl Log {
     }
 
     fn body_mut(&mut self) -> &mut Body {
-        self.body.get_or_insert_with(|| {
-            let extent = Extent::empty(self.id);
+        let body = self.body.take().unwrap_or_else(|| {
+            let extent = self.extent().into_owned();
             Box::new(Body { extent, messages: Messages::default(), receipts: Box::default(), past: None })
-        })
+        });
+        self.body.insert(body)
     }
 }
 

@@ -13,7 +13,7 @@
 //! * No call visits all logs, all keys or all messages of a log. The exception is a clear that a merge adopts.
 //!
 //! Beyond the payloads, a replica takes at most 20 bytes for a small message, 55 for an idempotency key, 400 for a log
-//! with one message, and 200 for a log that has only been read. `tests/heap.rs` measures that.
+//! with one message, and 200 for one that was only read or has expired. `tests/heap.rs` measures that.
 
 mod block;
 mod eviction;
@@ -43,7 +43,7 @@ pub(super) use messages::Limits;
 pub(crate) use transfer::Transfer;
 
 /// The memory of an empty log with a short name, with its parts of the two trees.
-const LOG_BYTES: usize = 164;
+const LOG_BYTES: usize = 172;
 /// The most blocks that one operation or one step of the upkeep frees, and the most keys that such a step visits.
 const STEP_BLOCKS: usize = 256;
 const STEP_KEYS: usize = 1024;
@@ -212,6 +212,11 @@ impl Logs {
                 }
             }
             Operation::Keys(keys) => keys.iter().for_each(|key| self.keys.insert(*key)),
+            Operation::Use(logs) => {
+                for log in logs {
+                    self.write(log, seq, now, |log, _| log.note_use());
+                }
+            }
         }
         self.garbage.free(STEP_BLOCKS);
     }
@@ -264,6 +269,7 @@ impl Logs {
             if log.seq() < seq {
                 log.begin_write(seq, now);
                 write(log, garbage);
+                log.drop_unneeded_body();
             }
         });
     }

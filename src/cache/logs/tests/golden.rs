@@ -79,6 +79,7 @@ fn operations() -> Vec<Operation> {
         Operation::Clear(Restart { log: "g".into(), id: 13, epoch: 14, clearing, kept: vec![2..=3] }),
         Operation::Trim(trims.map(|trim| ("g".into(), trim)).into()),
         Operation::Keys(keys()),
+        Operation::Use(vec!["g".into()]),
     ]
 }
 
@@ -86,8 +87,15 @@ fn pieces() -> Vec<Piece> {
     let clearing = Clearing { id: 12, time: Time(6) };
     let past = json!({ "stamp": 11, "clearing": clearing, "absorbed": [OTHER], "traces": [trace()] });
     let extent = Extent { segments: vec![Segment { epoch: 300, first: 0 }], floor: 1, last: 2 };
-    let head =
-        Head { id: 299, seq: 9, time: Time(3), extent, receipts: vec![receipt()], past: from_json(past) };
+    let head = Head {
+        id: 299,
+        seq: 9,
+        time: Time(3),
+        extent,
+        receipts: vec![receipt()],
+        past: from_json(past),
+        is_used: true,
+    };
     vec![
         Piece::Opening(opening()),
         Piece::Head("g".into(), Box::new(head)),

@@ -4,6 +4,7 @@ mod edits;
 mod newcomers;
 mod platform;
 mod splits;
+mod upgrade;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet};
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use muster_router::cache::{Applied, CacheStats};
 use muster_router::history::{History, HistoryConfig, HistoryEvent, Position, Start};
 use muster_router::testing::cache::{accepts_replacements, majority_of, zone_of};
-use muster_router::testing::history::stored_payloads;
+use muster_router::testing::history::{posing_as_older, stored_payloads};
 use muster_router::transport::link::LinkConfig;
 use muster_router::transport::memory::{Fault, Network};
 use muster_router::{Config, Muster};
@@ -64,6 +65,16 @@ pub(super) enum Scenario {
     Newcomers,
     /// Like `RequiredMajority`, but an operator calls `accept_loss` on the smaller side.
     AcceptedLoss,
+    /// Each node in turn is drained or crashes, and returns with this release. One more fault meets the import. Clients
+    /// also remove messages and scroll back.
+    Upgrade,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Release {
+    Current,
+    /// This build, posing as release 0.2.0.
+    Older,
 }
 
 impl Scenario {
@@ -80,7 +91,7 @@ impl Scenario {
     }
 
     pub(super) fn has_edits(self) -> bool {
-        matches!(self, Self::EditsInCrashes | Self::EditsInSplits)
+        matches!(self, Self::EditsInCrashes | Self::EditsInSplits | Self::Upgrade)
     }
 }
 
@@ -124,6 +135,8 @@ struct World {
     seed: u64,
     scenario: Scenario,
     network: Network,
+    /// The release of the nodes that start from now on.
+    release: Cell<Release>,
     config: HistoryConfig,
     /// The name of the node at each place.
     names: RefCell<Vec<&'static str>>,
@@ -156,6 +169,7 @@ struct World {
 }
 
 pub(super) fn run(
+    release: Release,
     scenario: Scenario,
     seed: u64,
     mutate: &dyn Fn(HistoryConfig) -> HistoryConfig,
@@ -170,8 +184,9 @@ pub(super) fn run(
             Scenario::CrashInMerge => 4 + dice.below(2),
             _ => 3 + dice.below(3),
         };
-        let is_strict = matches!(scenario, Scenario::RequiredMajority | Scenario::AcceptedLoss)
-            || (scenario == Scenario::Newcomers && seed.is_multiple_of(2));
+        let is_strict =
+            matches!(scenario, Scenario::RequiredMajority | Scenario::AcceptedLoss | Scenario::Upgrade)
+                || (scenario == Scenario::Newcomers && seed.is_multiple_of(2));
         let require_majority = majority_of(seed, is_strict);
         let retains_all =
             scenario.has_edits() || require_majority != Some(false) || scenario == Scenario::AllCutOff;
@@ -187,7 +202,8 @@ pub(super) fn run(
             seed,
             scenario,
             network: Network::builder().link(LinkConfig::default()).seed(seed).build(),
-            log: RefCell::new(vec![format!("{size} nodes, {} replicas", config.replicas)]),
+            release: Cell::new(release),
+            log: RefCell::new(vec![format!("{size} nodes of {release:?}, {} replicas", config.replicas)]),
             config: mutate(config),
             names: RefCell::new(NAMES[..size].to_vec()),
             nodes: RefCell::new(vec![None; size]),
@@ -449,6 +465,7 @@ impl World {
                 Scenario::Calm => return Ok(()),
                 Scenario::NewNames => return self.replace_nodes(dice).await,
                 Scenario::Newcomers => return self.meet_newcomers(dice).await,
+                Scenario::Upgrade => return self.upgrade(dice, is_last).await,
                 Scenario::Rolling => 0,
                 Scenario::Crashes | Scenario::EditsInCrashes => 1,
                 Scenario::Isolation | Scenario::IdleIsolation => 2 + dice.below(2),
@@ -540,9 +557,16 @@ impl World {
         Ok(())
     }
 
+    fn node_config(&self) -> Config {
+        match self.release.get() {
+            Release::Current => Config::default(),
+            Release::Older => posing_as_older(Config::default()),
+        }
+    }
+
     async fn start(&self, node: usize) -> Muster {
         let transport = self.network.node(self.name(node));
-        let mut config = Config::default().accept_replacements(accepts_replacements(self.seed));
+        let mut config = self.node_config().accept_replacements(accepts_replacements(self.seed));
         config.zone = zone_of(self.seed, node, self.opened.borrow().len() as u64);
         self.log(format!("start {} in zone {:?}", self.name(node), config.zone));
         let muster = Muster::builder("sim").config(config).transport(transport).start().await.unwrap();

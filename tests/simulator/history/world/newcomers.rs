@@ -11,8 +11,9 @@ impl World {
         self.separate(names);
         let mut newcomers = Vec::new();
         for name in names {
-            let builder = Muster::builder("sim").transport(self.network.node(*name)).min_nodes(2);
-            let muster = builder.start().await.unwrap();
+            let builder =
+                Muster::builder("sim").config(self.node_config()).transport(self.network.node(*name));
+            let muster = builder.min_nodes(2).start().await.unwrap();
             let history = muster.history(self.config.clone()).await.unwrap();
             self.opened.borrow_mut().push(history.clone());
             newcomers.push((muster, history));

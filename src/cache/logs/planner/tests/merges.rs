@@ -201,3 +201,26 @@ fn the_latest_clear_takes_the_earlier_messages_of_both_sides() {
         assert!(!winner.page().extent.may_contain(after) && winner.edit(Edit::Remove(after)) > 0);
     }
 }
+
+// Catches: a new epoch for the followers of an empty log, if its import has changed primaries after the first operation.
+#[test]
+fn an_interrupted_import_keeps_the_start_of_an_empty_log() {
+    let mut records = Primary::new(1);
+    let start = records.page().extent.end();
+    let pieces = Transfer::offer(0).next_chunk(&records.logs, 1 << 20, Time::at(records.now));
+    let mut primary = Primary::new(2);
+    for mut operations in [1, usize::MAX] {
+        primary = primary.successor(primary.options.seed + 1);
+        let mut import = Merge::of_import();
+        for piece in pieces.clone() {
+            import.handle_piece(piece);
+            while operations > 0
+                && let Some(operation) = import.poll_operation(&primary.planner())
+            {
+                primary.apply(&operation);
+                operations -= 1;
+            }
+        }
+    }
+    assert_eq!(primary.page().extent.end(), start);
+}

@@ -117,17 +117,18 @@ impl Primary {
         }
     }
 
-    /// Evicts from the heaviest logs, and returns their names.
-    fn evict(&mut self) -> Vec<Group> {
+    /// Evicts from the heaviest logs, and returns their names and the evicted messages.
+    fn evict(&mut self) -> (Vec<Group>, Evicted) {
         let now = Time::at(self.now);
         let level = Level { is_only_small: false, min_weight: self.logs.top_weight(false, now).unwrap() };
         let victims = self.logs.victims(level, u64::MAX, now).logs;
+        let mut evicted = Evicted::default();
         // A backup may repeat its request.
         for _ in 0..2 {
-            let operation = self.planner().evict(&victims);
+            let operation = self.planner().evict(&victims, &mut evicted);
             self.apply(&operation);
         }
-        victims.into_iter().map(|(name, _)| name).collect()
+        (victims.into_iter().map(|(name, _)| name).collect(), evicted)
     }
 }
 
@@ -241,7 +242,9 @@ fn eviction_takes_the_highest_product_of_bytes_and_age() {
         }
         primary.now += pause * SECOND;
     }
-    assert_eq!((primary.evict(), primary.logs.message_count()), (vec!["large".into()], 96 - 10));
+    let (names, evicted) = primary.evict();
+    assert_eq!((names, primary.logs.message_count()), (vec!["large".into()], 96 - 10));
+    assert_eq!((evicted.count, evicted.age_ms / evicted.count / 1000), (10, 31));
     primary.now += 100 * HOUR;
     while !primary.logs.is_empty() {
         primary.evict();
@@ -253,11 +256,8 @@ fn eviction_takes_the_highest_product_of_bytes_and_age() {
 fn an_empty_log_in_use_outlasts_those_that_were_read_once() {
     let mut primary = Primary::new(1);
     let followed = primary.page();
-    assert!(
-        primary
-            .planner()
-            .check(&primary.log, followed.extent.end().with_stamp(followed.channel_epoch.unwrap()))
-    );
+    primary.apply(&primary.planner().note_uses(&["g".into(), "unknown".into()]).unwrap());
+    assert_eq!(primary.planner().note_uses(&["g".into()]), None);
     for number in 0..100 {
         primary.now += SECOND / 2;
         primary.log = number.to_string().into();

@@ -3,6 +3,7 @@
 use allocation_counter::measure;
 
 use super::*;
+use crate::cache::logs::Extent;
 
 /// Messages arrive 50 ms apart, on a node that has run for a day.
 fn time_of(offset: u64) -> Time {
@@ -89,6 +90,19 @@ fn a_key_and_an_empty_log_are_small() {
     let empty_log = Filler::default().heap_of(10_000, 0, 0) / 10_000;
     println!("a key: {key}, an empty log: {empty_log}");
     assert!(key <= 55 && empty_log <= 200, "a key takes {key}, and an empty log {empty_log}");
+}
+
+// Catches: a log that keeps the memory of its expired messages, or forgets its end with that.
+#[test]
+fn an_expired_log_is_as_small_as_an_empty_one() {
+    let (mut expired, mut empty) = (Filler::default(), Filler::default());
+    expired.fill("room", 3, 100);
+    empty.fill("room", 0, 0);
+    let name = Group::from("room");
+    let extent = Extent { floor: 3, ..expired.logs.get(&name).unwrap().extent().into_owned() };
+    expired.logs.apply(&Operation::Trim(vec![(name.clone(), Trim::Floor(3))]), 9, NEVER);
+    assert_eq!(expired.logs.heap_bytes(), empty.logs.heap_bytes());
+    assert_eq!(*expired.logs.get(&name).unwrap().extent(), extent);
 }
 
 // Catches: a step whose length grows with a log or with the keys; memory that no step releases.

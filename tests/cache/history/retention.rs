@@ -1,6 +1,5 @@
-//! What a history gains from its own storage. These tests switch that on.
+//! What a history retains, and for how long: by its options, and when its memory is full.
 
-use muster_router::testing::history::{channel_epoch, with_own_storage};
 use muster_router::transport::memory::Fault;
 
 use super::*;
@@ -8,7 +7,7 @@ use super::*;
 const MAX_MEMORY: u64 = 6 << 20;
 
 fn config() -> HistoryConfig {
-    with_own_storage(HistoryConfig::new("h"), true)
+    HistoryConfig::new("h")
 }
 
 struct Cluster {
@@ -129,8 +128,11 @@ async fn a_live_window_does_not_extend_the_retention() {
 }
 
 // Catches: a new channel epoch, which renews Centrifugo's clients, after a change that loses nothing.
+#[cfg(feature = "testing")]
 #[tokio::test(start_paused = true)]
 async fn a_rollout_and_a_crash_change_no_channel_epoch() {
+    use muster_router::testing::history::channel_epoch;
+
     let (network, nodes, all) = open(config()).await;
     let mut cluster = Cluster { network, nodes: nodes.into(), all: all.into() };
     let rooms = names("room", 20);
@@ -197,6 +199,56 @@ async fn a_rollout_of_nearly_full_nodes_evicts_nothing() {
     assert_eq!(cluster.retained(&rooms).await, 400 * rounds);
 }
 
+// Catches: survivors that evict for the replicas of an absent node, or for its return.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_short_outage_of_nearly_full_nodes_evicts_nothing() {
+    let rooms = names("room", 400);
+    let config = config().max_memory(2 * MAX_MEMORY);
+    let rounds = Cluster::open(config.clone()).await.fill(&rooms, u64::MAX).await * 8 / 10;
+    for is_cut in [true, false] {
+        let mut cluster = Cluster::open(config.clone()).await;
+        cluster.fill(&rooms, rounds).await;
+        if is_cut {
+            cluster.network.cut("a", "c");
+            cluster.network.cut("b", "c");
+            cluster.assert_bounded(3, 2 * MAX_MEMORY, 60).await;
+            cluster.network.heal_all();
+        } else {
+            cluster.network.crash("c");
+            cluster.assert_bounded(2, 2 * MAX_MEMORY, 60).await;
+            cluster.nodes[2] = crate::support::start(&cluster.network, "c").await;
+            cluster.all[2] = cluster.nodes[2].history(config.clone()).await.unwrap();
+        }
+        cluster.assert_bounded(3, 2 * MAX_MEMORY, 60).await;
+        sleep(600 * SECOND).await;
+        assert_eq!(cluster.retained(&rooms).await, 400 * rounds, "after a cut: {is_cut}");
+    }
+}
+
+// Catches: an age that is not that of the evicted messages, or is missing from the metrics.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn the_evicted_age_tells_how_long_messages_stay() {
+    let cluster = Cluster::open(config().max_memory(MAX_MEMORY)).await;
+    let rooms = names("room", 50);
+    for _ in 0..400 {
+        join_all(rooms.iter().map(|room| cluster.all[0].publish(room, vec![b'x'; 1000]).map(Result::unwrap)))
+            .await;
+        sleep(SECOND).await;
+    }
+    let sum = |name: &str| -> u64 {
+        let texts = cluster.nodes.iter().map(Muster::prometheus_text).collect::<String>();
+        let series = texts.lines().filter(|line| line.starts_with(name));
+        series.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+    };
+    let retained = cluster.retained(&rooms).await;
+    let evicted = sum("muster_cache_evicted_messages_total");
+    assert_eq!(evicted + retained, 400 * 50);
+    let mean_age = sum("muster_cache_evicted_age_seconds_total") / evicted;
+    assert!(mean_age.abs_diff(retained / 50) < retained / 50 / 5, "{mean_age} s, with {retained} messages");
+}
+
 // Catches: a running stream that loses its beginning while finished ones keep theirs.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
@@ -248,7 +300,7 @@ async fn a_flood_leaves_the_other_rooms_most_of_their_messages() {
             }
             sleep(SECOND / 10).await;
         }
-        cluster.assert_bounded(3, MAX_MEMORY, 2).await;
+        cluster.assert_bounded(3, MAX_MEMORY * 7 / 10, 2).await;
         let after = cluster.retained(&rooms).await;
         println!("{flood}: {after} of {before}");
         assert!(100 * after >= kept_percent * before, "{after} of {before} beside {flood}");
