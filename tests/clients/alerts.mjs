@@ -26,6 +26,10 @@ const drops = dropped => [
   series('deliveries_total', '', rising(1000)),
 ]
 const CACHE = 'cache="users"'
+const evictions = (perMinute, seconds) => [
+  series('cache_evicted_messages_total', CACHE, rising(perMinute)),
+  series('cache_evicted_age_seconds_total', CACHE, rising(perMinute * seconds)),
+]
 const SERVICE = 'exported_service="rooms",kind="actors"'
 
 /** The cases of an alert, each as its name, its series, and whether it fires in minute 90. */
@@ -64,6 +68,7 @@ const CASES = {
   MusterPartitionsDegraded: gauge('cache_partitions', `${CACHE},state="degraded"`, 4, 0),
   MusterDataLost: counter('cache_data_losses_total', CACHE),
   MusterWritesDiscarded: counter('cache_conflicts_total', CACHE),
+  MusterHistoryTooShort: [...either(evictions(100, 600), evictions(100, 3000)), ['none', evictions(0, 0), false]],
   MusterStatesLost: counter('service_states_lost_total', SERVICE),
   MusterHandlerStuck: gauge('service_stuck_handlers', SERVICE, 1, 0),
 }

@@ -41,7 +41,7 @@ export default [
     destructive: true,
     async run(scene) {
       const { channel, connectByLink, nodes, sdks } = scene
-      // Their primaries differ, so that each stop changes some epochs and leaves others.
+      // Their primaries differ, so that each stop moves some channels and leaves others.
       const names = sdks.map((_, index) => channel(index % 2 ? 'room' : 'stored'))
       const clients = []
       for (const sdk of sdks) {
