@@ -1,18 +1,17 @@
 //! The fuzz target for positions, which resumes from them on a running node.
 
 use std::error::Error;
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cache::logs::{BATCH_LEN, Mark};
-use crate::history::shared::Shared;
 use crate::history::{History, HistoryConfig, HistoryError, HistoryEvent, Position, ResetCause, Start};
 use crate::muster::Muster;
 use crate::transport::memory::Network;
 
-/// The `max_messages` of three rounds of publishing. A higher limit opens a new epoch.
+/// The `max_messages` of three rounds of publishing, each of which has an epoch of its own.
 const LIMITS: [usize; 3] = [4, 8, 2 * BATCH_LEN];
 /// The name of each group, and the number of messages that it gets in each round.
 const GROUPS: [(&str, [usize; 3]); 4] = [
@@ -74,25 +73,33 @@ struct Fixture {
 
 impl Fixture {
     async fn start() -> Result<Self, Box<dyn Error>> {
-        let muster = Muster::builder("fuzz").transport(Network::new().node("a")).start().await?;
+        let network = Network::new();
+        let start = |name| Muster::builder("fuzz").transport(network.node(name)).start();
+        let muster = start("a").await?;
         let config = HistoryConfig::new("fuzz").max_age(Duration::from_secs(365 * 86_400));
         let history = muster.history(config.clone()).await?;
         let mut logs = Vec::new();
-        for (group, counts) in GROUPS {
-            let mut log =
-                Log { group, positions: vec![history.read(group, Start::Now, 0).await?.next], gone: 0 };
-            for (limit, count) in LIMITS.into_iter().zip(counts) {
-                // As after a rolling restart with another limit.
-                let driver = history.0.driver.clone();
-                let cache = history.0.cache.clone();
-                let publisher =
-                    History(Arc::new(Shared::new(driver, cache, config.clone().max_messages(limit))));
-                for _ in 0..count {
-                    log.positions.push(publisher.publish(group, log.positions.len().to_string()).await?);
+        for (group, _) in GROUPS {
+            logs.push(Log {
+                group,
+                positions: vec![history.read(group, Start::Now, 0).await?.next],
+                gone: 0,
+            });
+        }
+        for (round, limit) in LIMITS.into_iter().enumerate() {
+            // A node that joins and leaves changes the replicas, so the next messages have new epochs.
+            let visitor = start("b").await?;
+            visitor.until_ready(HANG).await?;
+            visitor.history(config.clone()).await?.until_ready(HANG).await?;
+            visitor.graceful_shutdown(HANG).await?;
+            // As after a restart with another limit.
+            history.0.cache.set_retention(config.clone().max_messages(limit).retention());
+            for (log, (group, counts)) in logs.iter_mut().zip(GROUPS) {
+                for _ in 0..counts[round] {
+                    log.positions.push(history.publish(group, log.positions.len().to_string()).await?);
                     log.gone = log.gone.max(log.end().offset().saturating_sub(limit as u64));
                 }
             }
-            logs.push(log);
         }
         Ok(Self { _muster: muster, history, logs })
     }
