@@ -56,10 +56,18 @@ impl CacheNode {
 
 // The data format; see `peers::log_format`.
 impl CacheNode {
-    /// Returns `true` if this node has the majority, and knows of every node that may have a replica.
-    pub(super) fn has_met_all_voters(&self) -> bool {
+    /// Returns `true` if this node sees no old node, and either a peer has adopted the format or all voters agree that
+    /// there is none.
+    pub(super) fn is_log_format_due(&self) -> bool {
         let membership = &self.shared.membership;
-        membership.participants().complete && membership.shortfall().is_none() && !membership.is_any_absent()
+        let (peers, participants) = (membership.peers(), membership.participants());
+        let has_met_all_voters = || {
+            let is_agreed = participants.complete && participants.confirmed && participants.side.has_joined;
+            is_agreed && membership.shortfall().is_none() && !membership.is_any_absent()
+        };
+        self.shared.settings.config.logs.has_own_storage
+            && !peers.sees_older_release()
+            && (peers.has_heard_of_log_format() || (!peers.has_older_release() && has_met_all_voters()))
     }
 
     pub(super) fn adopt_log_format(&mut self) {

@@ -689,7 +689,7 @@ impl CacheNode {
 impl CacheNode {
     /// Handles a `Hello` that is not held back.
     fn handle_hello(&mut self, from: &Peer, hello: Hello, now: Duration) {
-        if hello.has_log_format() {
+        if self.shared.peers().must_follow(from, &hello) {
             self.adopt_log_format();
             // The sender may have been the last to adopt it, so that the imports can begin.
             self.shared.outbox.mark_changed();
@@ -777,7 +777,7 @@ impl CacheNode {
             self.retry_calls_and_notify();
         }
         self.strong(now).handle_members();
-        if self.shared.settings.config.logs.has_own_storage && self.has_met_all_voters() {
+        if self.is_log_format_due() {
             self.adopt_log_format();
         }
         if !changes.participants {

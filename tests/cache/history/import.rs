@@ -267,3 +267,75 @@ async fn a_node_that_has_started_alone_waits_for_the_end_of_the_upgrade() {
     assert_eq!(replay(&alone.history, "g", Start::Beginning).await, "0 1 2");
     assert_eq!(replay(&member.history, "own", Start::Beginning).await, "0 1");
 }
+
+/// Returns the last old node, which is "c", and new nodes of these names.
+async fn before_last_step(names: &[&str]) -> (Network, Node, Vec<Node>) {
+    let (network, mut old) = old_cluster().await;
+    publish(&old[0].history, "g", 0..2).await;
+    let mut new = Vec::new();
+    for name in names {
+        new.push(Node::join(&network, name, Release::New).await);
+    }
+    let last = old.pop().unwrap();
+    for node in old {
+        node.leave().await;
+    }
+    (network, last, new)
+}
+
+async fn assert_upgraded(nodes: &[Node]) {
+    sleep(30 * SECOND).await;
+    for node in nodes {
+        node.history.until_ready(WATCHDOG).await.unwrap();
+        assert_eq!(replay(&node.history, "g", Start::Beginning).await, "0 1");
+        assert_eq!(record_count(&node.history), 0);
+    }
+}
+
+// Catches: a participant that takes the new format for a conflict, because it still sees the last old node.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_hears_late_of_the_last_old_node_fails_no_call() {
+    let (network, last, new) = before_last_step(&["d", "e"]).await;
+    network.delay("c", "e", SECOND / 5..SECOND / 4);
+    let traffic = async {
+        for number in 0..300 {
+            new[1].history.publish(format!("room:{number}"), "x").await.unwrap();
+        }
+    };
+    tokio::join!(last.leave(), traffic);
+    assert_upgraded(&new).await;
+}
+
+// Catches: a node that refuses the new format for good, because it has missed the end of the last old node.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_was_away_while_the_last_old_node_left_returns() {
+    for (is_frozen, seconds) in [(false, 20), (false, 200), (true, 2), (true, 200)] {
+        let (network, last, new) = before_last_step(&["d", "e", "f", "g"]).await;
+        if is_frozen {
+            network.freeze("g");
+        } else {
+            ["c", "d", "e", "f"].into_iter().for_each(|name| network.cut("g", name));
+        }
+        let back = async {
+            sleep(seconds * SECOND).await;
+            network.thaw("g");
+            network.heal_all();
+        };
+        tokio::join!(last.leave(), back);
+        assert_upgraded(&new).await;
+    }
+}
+
+// Catches: a node that adopts the new format although its only peer has old ones.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_reaches_the_old_nodes_late_keeps_their_format() {
+    let (network, last, new) = before_last_step(&["d", "e"]).await;
+    network.cut("c", "f");
+    let late = Node::start(&network, "f", Release::New).await;
+    sleep(20 * SECOND).await;
+    network.heal_all();
+    sleep(20 * SECOND).await;
+    publish(&late.history, "g", 2..3).await;
+    publish(&last.history, "g", 3..4).await;
+    assert_eq!(replay(&new[0].history, "g", Start::Beginning).await, "0 1 2 3");
+}

@@ -1,12 +1,15 @@
 //! Data format 3, in which a history keeps its logs in their [own storage](crate::cache::logs).
 //!
-//! A shard *adopts* the format for good once no node of release 0.2.0 can have a replica, or when it hears of a peer
-//! that has adopted it. Its `Hello` then has another [marker](super::format), which 0.2.0 takes for a conflicting option.
+//! A shard *adopts* the format for good once it and all other participants agree that no node of release 0.2.0 can have a
+//! replica, or when it follows a peer that has adopted it. Its `Hello` then has another [marker](super::format), which
+//! 0.2.0 takes for a conflicting option.
 //!
 //! # Invariants
 //! * A shard that has adopted the format gains no participant that lacks it.
-//! * A shard that shares the history with 0.2.0 refuses the format, and says so. That shuts out a node which has
-//!   started alone, until the last old node has left.
+//! * The format never parts two participants. The one that hears of it follows, even if it has yet to notice that the
+//!   last old node has left.
+//! * While its view or its links have a node of 0.2.0, a shard refuses any other peer with the format, and says so. That
+//!   shuts out a node which has started alone, until the last old node has left.
 
 use super::format::MARKER;
 use super::{Hello, PeerUpdate, Peers};
@@ -30,7 +33,7 @@ fn set_format(terms: &mut CacheTerms, format: &str) {
 }
 
 impl Hello {
-    pub(in crate::cache::node) fn has_log_format(&self) -> bool {
+    fn has_log_format(&self) -> bool {
         ends_with(&self.terms, ADOPTED)
     }
 }
@@ -47,19 +50,34 @@ impl Peers {
         self.has_log_format && self.participants().all(|peer| *peer == self.me || has_adopted(peer))
     }
 
+    /// Returns `true` if the view or the links have a node of release 0.2.0.
+    pub(in crate::cache::node) fn sees_older_release(&self) -> bool {
+        self.of_older_release.iter().any(|peer| self.known.contains_key(peer))
+    }
+
+    /// Returns `true` if the last `Hello` of some peer had the format.
+    pub(in crate::cache::node) fn has_heard_of_log_format(&self) -> bool {
+        self.known.values().any(|known| known.has_log_format)
+    }
+
+    /// Returns `true` if this node must adopt the format before it handles `hello`.
+    pub(in crate::cache::node) fn must_follow(&self, from: &Peer, hello: &Hello) -> bool {
+        hello.has_log_format() && (self.opening_of(from) == Some(hello.opening) || !self.sees_older_release())
+    }
+
     /// Adopts the format, unless this node cannot or already has. Returns the greetings that announce it.
     pub(in crate::cache::node) fn adopt_log_format(
         &mut self,
         config: &CacheConfig,
     ) -> Option<Vec<(Peer, CacheMessage)>> {
-        if self.has_log_format || !config.logs.has_own_storage || self.has_older_release() {
+        if self.has_log_format || !config.logs.has_own_storage {
             return None;
         }
         self.has_log_format = true;
         Some(self.greet_again(config))
     }
 
-    /// Handles a `Hello`, after [`Self::adopt_log_format`] if it has the format.
+    /// Handles a `Hello`, after [`Self::adopt_log_format`] if this node [must follow](Self::must_follow).
     pub(in crate::cache::node) fn handle_hello(
         &mut self,
         from: &Peer,

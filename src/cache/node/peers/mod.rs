@@ -461,8 +461,9 @@ impl Peers {
         let now_agrees = matches!(before, Announcement::Differs { .. }) && known.mismatch.is_none();
         if reopened || now_agrees {
             known.hello_acked = false;
+            known.has_our_hello = false;
         }
-        known.has_our_hello = hello.heard || (known.has_our_hello && !reopened);
+        known.has_our_hello |= hello.heard;
         if !hello.heard || !known.hello_acked {
             known.hello_acked = true;
             outcome.reply = Some(reply);
@@ -537,9 +538,10 @@ impl Peers {
     }
 
     fn greet_again(&self, config: &CacheConfig) -> Vec<(Peer, CacheMessage)> {
-        let hello = self.hello(config.terms(), true);
         let greeted = self.known.iter().filter(|(_, known)| known.link && known.hello_acked);
-        greeted.map(|(peer, _)| (peer.clone(), hello.clone())).collect()
+        // A peer whose options have differed may agree now, so the handshake with it starts again.
+        let hello = |known: &PeerState| self.hello(config.terms(), known.mismatch.is_none());
+        greeted.map(|(peer, known)| (peer.clone(), hello(known))).collect()
     }
 
     /// Returns all peers with a link, whatever their handshake state.
