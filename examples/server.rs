@@ -134,6 +134,7 @@ async fn connect_to_history(
             Err(error) => return Ok(client.send(error_event(error)).await?),
         };
         if let Some(group) = user_group {
+            client.set_user(&group);
             client.join(group).await?;
         }
         match client.follow(&history, &room, start).await {

@@ -24,6 +24,9 @@ impl Caller {
     pub(super) fn new(client: ClientHandle, encoding: Encoding, user: String, conn_info: Bytes) -> Self {
         let id = format!("{:016x}", random_seed());
         let info = ClientInfo { user, client: id, conn_info, chan_info: Bytes::new() };
+        if !info.user.is_empty() {
+            client.set_user(&info.user);
+        }
         Self(Arc::new(Shared { client, encoding, info }))
     }
 
@@ -55,11 +58,6 @@ impl Caller {
     pub(super) fn reply(&self, reply: Reply) -> impl Future<Output = Result<(), ClientError>> + use<'_> {
         let client = &self.0.client;
         client.send(self.0.encoding.frame(client.is_open().then_some(reply)))
-    }
-
-    /// Returns the user's name, or the ID of an anonymous client.
-    pub(super) fn name(&self) -> &str {
-        self.0.info.presence_key()
     }
 
     pub(super) fn client(&self) -> &ClientHandle {

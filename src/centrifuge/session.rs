@@ -234,7 +234,7 @@ impl Session {
         match &channel.history {
             Some(history) => {
                 let message = NewMessage::new(data).header(info::HEADER, info);
-                client.publish_as(self.caller.name().as_bytes(), history, group, message).await?
+                client.publish(history, group, message).await?
             }
             None => {
                 let options = BroadcastOptions::default().header(info::HEADER, info);

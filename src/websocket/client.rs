@@ -406,6 +406,15 @@ impl ClientHandle {
     pub fn id(&self) -> &MemberId {
         &self.0.id
     }
+
+    /// Names the client's user, so that all connections of that user have one
+    /// [share](crate::guide::history#limits) of a history's memory. Without a name, a user gets a new share with each
+    /// connection.
+    ///
+    /// Take the name from a token or a session, and give none to anonymous clients. Only the first call has an effect.
+    pub fn set_user(&self, user: &str) {
+        self.0.user.get_or_init(|| user.into());
+    }
 }
 
 /// # Sending in the client's name
@@ -454,8 +463,9 @@ impl ClientHandle {
     ///
     /// It returns no position, because a client that resumed from it would skip earlier messages that it has yet to
     /// receive. A client that follows the group gets its own message in order, with its position. For clients that
-    /// repeat unconfirmed messages, as the browser module does, use [`ClientHandle::publish_once`]. That also counts all
-    /// connections of a user in one share of the history's memory, whereas this call gives each connection its own.
+    /// repeat unconfirmed messages, as the browser module does, use [`ClientHandle::publish_once`].
+    ///
+    /// The message counts in the share of the client's [user](ClientHandle::set_user).
     ///
     /// # Errors
     /// [`ClientError::Removed`], or [`ClientError::History`] for the errors of [`History::publish`] and for
@@ -467,20 +477,12 @@ impl ClientHandle {
         group: impl Into<Group>,
         message: impl Into<NewMessage>,
     ) -> Result<(), ClientError> {
-        self.publish_as(&self.id().number.to_le_bytes(), history, group.into(), message.into()).await
-    }
-
-    /// Publishes like [`ClientHandle::publish`]. The message counts in the share of `sender`.
-    #[cfg(feature = "history")]
-    pub(crate) async fn publish_as(
-        &self,
-        sender: &[u8],
-        history: &History,
-        group: Group,
-        message: NewMessage,
-    ) -> Result<(), ClientError> {
-        let group = self.check_sender(group)?;
+        let (group, message) = (self.check_sender(group.into())?, message.into());
         let published = Box::pin(async move {
+            // No text contains the byte 0xff, so no user has the share of an unnamed connection.
+            let mut connection = [0xff; 9];
+            connection[1..].copy_from_slice(&self.id().number.to_le_bytes());
+            let sender = self.0.user.get().map_or(&connection[..], |user| user.as_bytes());
             coop::spend_on_error(history.admit_sender(sender, &group, &message, false)).await?;
             history.publish(group, message).await
         })

@@ -6,7 +6,7 @@
 use std::hint::black_box;
 use std::pin::pin;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
 use tokio::sync::Notify;
@@ -34,6 +34,8 @@ pub(super) struct Connection {
     pub(super) stream: SharedStream,
     /// True once a publish without a key has failed and may be stored. Its error looks like that of one with a key.
     pub(super) has_unkeyed_publish: AtomicBool,
+    /// The name that the handler has given the client's user.
+    pub(super) user: OnceLock<Box<str>>,
     locked: Mutex<Locked>,
     /// Wakes the callers of [`Connection::until`].
     changed: Notify,
@@ -61,6 +63,7 @@ impl Connection {
             encoder,
             stream: SharedStream::new(stream),
             has_unkeyed_publish: AtomicBool::new(false),
+            user: OnceLock::new(),
             locked: Mutex::new(Locked { state, task: None, receiver: None, counted_bytes: 0 }),
             changed: Notify::new(),
             this: this.clone(),

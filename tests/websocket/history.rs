@@ -351,6 +351,30 @@ async fn one_user_on_all_nodes_cannot_empty_the_groups_of_others() {
     }
 }
 
+// Catches: a share that a named user renews by reconnecting, or that other connections draw on.
+#[tokio::test(start_paused = true)]
+async fn the_connections_of_a_named_user_have_one_share() {
+    let (_network, nodes) = three_nodes(1).await;
+    let config = HistoryConfig::new("rooms").max_memory(3 << 20);
+    let opened = futures_util::future::join_all(nodes.iter().map(|node| node.history(config.clone()))).await;
+    let history = opened[0].as_ref().unwrap();
+    for number in 0..300 {
+        history.publish(format!("chat:{}", number % 100), vec![b'x'; 16_000]).await.unwrap();
+    }
+    let sockets = Sockets::new(&nodes[0], SocketOptions::default()).unwrap();
+    let mut accepted = Vec::new();
+    for (connection, user) in [Some("eve"), Some("eve"), Some("ada"), None, None].into_iter().enumerate() {
+        let (_peer, client) = Peer::connect(&sockets, LARGE_BUFFER).await;
+        user.inspect(|user| client.set_user(user));
+        let mut count = 0;
+        while client.publish(history, format!("{connection}:{count}"), vec![b'x'; 4000]).await.is_ok() {
+            count += 1;
+        }
+        accepted.push(count);
+    }
+    assert_eq!(accepted, [11, 0, 11, 11, 11]);
+}
+
 // Catches: a share that lets one user push out more than 15 % of the others' messages, or use up a node's keys.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
