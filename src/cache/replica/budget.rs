@@ -16,8 +16,10 @@ use crate::runtime::sync::Mutex;
 
 /// How far a sender may run ahead of the rate.
 const BURST: Duration = Duration::from_millis(100);
-/// A chunk of a history's logs can have thousands of messages, so a burst of chunks would be one long step on both nodes.
+/// A history's logs have many messages for their bytes. Their bursts and chunks are smaller, or one would be a long step
+/// on both nodes.
 const LOG_BURST: Duration = Duration::from_millis(1);
+const LOG_CHUNK_BYTES: usize = 64 << 10;
 
 /// The rate limiter for a cache's snapshots. It holds the time at which all reservations end. Clones share
 /// that state, so all shards of a cache on one node share one rate.
@@ -94,7 +96,7 @@ impl PacedSnapshot {
         if self.finished {
             return None;
         }
-        let slot = self.take_due_slot(store, BURST, ctx)?;
+        let slot = self.take_due_slot(store, ctx.config.chunk_bytes, BURST, ctx)?;
         let chunk = store.chunk(self.cursor.as_ref(), ctx.config.chunk_bytes);
         slot.spend(chunk.entries.iter().map(entry_len).sum(), ctx.config.transfer_rate);
         self.finished = chunk.next.is_none();
@@ -109,22 +111,24 @@ impl PacedSnapshot {
         store: &Store,
         ctx: Context<'_>,
     ) -> Option<Vec<Piece>> {
-        let slot = self.take_due_slot(store, LOG_BURST, ctx)?;
-        let pieces = logs.next_chunk(store.logs()?, ctx.config.chunk_bytes, Time::at(ctx.now));
+        let max_bytes = ctx.config.chunk_bytes.min(LOG_CHUNK_BYTES);
+        let slot = self.take_due_slot(store, max_bytes, LOG_BURST, ctx)?;
+        let pieces = logs.next_chunk(store.logs()?, max_bytes, Time::at(ctx.now));
         slot.spend(pieces.iter().map(Piece::wire_len).sum(), ctx.config.transfer_rate);
         Some(pieces)
     }
 
     /// Reserves the time for the next chunk, unless it has a reservation. Returns that once it is due.
-    fn take_due_slot(&mut self, store: &Store, burst: Duration, ctx: Context<'_>) -> Option<Slot> {
+    fn take_due_slot(
+        &mut self,
+        store: &Store,
+        max_bytes: usize,
+        burst: Duration,
+        ctx: Context<'_>,
+    ) -> Option<Slot> {
         self.slot.get_or_insert_with(|| {
             let store_bytes = usize::try_from(store.bytes()).unwrap_or(usize::MAX);
-            ctx.budget.reserve(
-                ctx.now,
-                store_bytes.min(ctx.config.chunk_bytes),
-                ctx.config.transfer_rate,
-                burst,
-            )
+            ctx.budget.reserve(ctx.now, store_bytes.min(max_bytes), ctx.config.transfer_rate, burst)
         });
         self.slot.take_if(|slot| slot.at <= ctx.now)
     }
