@@ -8,6 +8,7 @@
 //! * [`publishing`]: publishing from other processes over HTTP.
 #![cfg_attr(feature = "presence", doc = "* [`presence`]: the users who are online.")]
 #![cfg_attr(feature = "history", doc = "* [`history`]: ordered messages that clients can resume.")]
+#![cfg_attr(feature = "history", doc = "* [`streams`]: answers that resume, and that can be cancelled.")]
 #![cfg_attr(feature = "history", doc = "* [`database`]: a chat whose messages are in PostgreSQL.")]
 #![cfg_attr(feature = "cache", doc = "* [`actors`]: one task for each room or document.")]
 #![cfg_attr(feature = "cache", doc = "* [`owners`]: your own state for whole partitions of keys.")]
@@ -222,6 +223,7 @@ pub mod history {
     //! [history-module]: crate::history
     //! [rooms]: crate::guide::rooms#4-enter-a-room
     //! [sizing]: crate::guide::operations#sizing
+    //! [streams]: crate::guide::streams
     //!
     #![doc = include_str!("history.md")]
 }
@@ -363,6 +365,8 @@ pub mod publishing {
     //! [`HttpApi`]: crate#cargo-features
     //! [history-limits]: crate::guide::history#limits
     //! [removal]: crate::guide::rooms#removing-a-user
+    #![cfg_attr(feature = "history", doc = "[streams]: crate::guide::streams")]
+    //! [streams]: crate#cargo-features
     //!
     #![doc = include_str!("publishing.md")]
 }
@@ -438,6 +442,16 @@ pub mod simulation {
     //! [`Network`]: crate::transport::memory::Network
     //!
     #![doc = include_str!("simulation.md")]
+}
+
+#[cfg(feature = "history")]
+pub mod streams {
+    //! [crash]: crate::guide::failures#one-node-crashes
+    //! [history]: crate::guide::history
+    //! [history-limits]: crate::guide::history#limits
+    //! [publishing]: crate::guide::publishing
+    //!
+    #![doc = include_str!("streams.md")]
 }
 
 #[cfg(feature = "cache")]

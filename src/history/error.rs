@@ -32,6 +32,23 @@ pub enum HistoryError {
         /// The limit in bytes.
         max: usize,
     },
+    /// The messages of [`publish_at`](super::History::publish_at) do not fit in one append, or there are none.
+    #[error(
+        "nothing was published: a call must have 1 to {max_messages} messages, and several may have {max_bytes} bytes together"
+    )]
+    BatchSize {
+        /// The limit of the messages: 256, or the history's `max_messages`.
+        max_messages: usize,
+        /// The limit of their payloads and headers: 256 KiB, or the history's `max_bytes`.
+        max_bytes: usize,
+    },
+    /// The offset of [`publish_at`](super::History::publish_at) is not the group's next one, and the group does not have
+    /// the same messages there.
+    #[error("nothing was published: the group's next offset is {}", end.mark.next())]
+    Conflict {
+        /// The end of the group. Its offset is that of the last message, or 0 if there has been none.
+        end: Position,
+    },
     /// The idempotency key is empty or too long.
     #[error("nothing was published: the idempotency key has {given} bytes; 1 to {max} are allowed")]
     KeyLength {
@@ -89,6 +106,8 @@ impl HistoryError {
             | Self::Name(_)
             | Self::PayloadTooLarge { .. }
             | Self::HeadersTooLarge { .. }
+            | Self::BatchSize { .. }
+            | Self::Conflict { .. }
             | Self::KeyLength { .. }
             | Self::MalformedPosition(_)
             | Self::ForeignPosition { .. }

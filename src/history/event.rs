@@ -13,8 +13,7 @@ use crate::cache::logs::{Content, Headers};
 pub enum Start {
     /// After the newest message.
     Now,
-    /// At the last `n` messages, or as many as are retained. Removed messages do not count, unless more than 256
-    /// of them are in that range.
+    /// At the last `n` messages, or as many as are retained. Removed messages do not count.
     Last(usize),
     /// After the message at this position.
     After(Position),

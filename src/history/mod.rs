@@ -190,6 +190,7 @@ mod buffers;
 mod checker;
 mod config;
 mod cursor;
+mod drafts;
 mod edits;
 mod error;
 mod event;
@@ -234,6 +235,7 @@ use crate::types::Group;
 
 pub use config::HistoryConfig;
 use cursor::Cursor;
+pub(crate) use drafts::Drafts;
 pub use error::HistoryError;
 pub use event::{HistoryEvent, HistoryMessage, HistoryPage, Published, Reset, ResetCause, Start};
 #[cfg(feature = "centrifuge")]
@@ -357,8 +359,7 @@ impl History {
         group: impl Into<Group>,
         message: impl Into<NewMessage>,
     ) -> Result<Position, HistoryError> {
-        let result = publisher::publish(&self.0, group.into(), None, message.into()).await;
-        Ok(coop::spend_on_error(result).await?.published.position)
+        Ok(self.store(group.into(), None, message.into()).await?.published.position)
     }
 
     /// Publishes like [`History::publish`], unless a message with this idempotency key was appended to
@@ -417,6 +418,57 @@ impl History {
         Ok(self.store(group.into(), Some(key.as_ref()), message.into()).await?.published)
     }
 
+    /// Appends all `messages` to `group` if the first gets `offset`, and otherwise none. Returns the position of the last.
+    /// A group's first message has the offset 1.
+    ///
+    /// If the group already has equal payloads and headers at all those offsets, the call succeeds and stores nothing.
+    /// So it is safe to repeat on any node, without an idempotency key. And once anyone else has appended to the
+    /// group, the producer's next call fails. The [streams guide](crate::guide::streams) builds on both.
+    ///
+    /// * Wait for each result, and repeat a failed call with the same messages.
+    /// * If a rival could send the same payload, put the producer's ID in a header.
+    /// * Use a new group for each stream, because the offsets start again if a group is cleared or lost.
+    ///
+    /// These messages never move. If their side of a split loses [a merge](crate::history#network-splits) in which
+    /// both sides have published to the group, they are dropped.
+    ///
+    /// # Errors
+    /// * [`HistoryError::Conflict`] if the group has other messages at those offsets, has trimmed them, or ends earlier.
+    /// * [`HistoryError::BatchSize`] unless there are 1 to 256 messages. Several may have 256 KiB together.
+    /// * [`CacheError::NeedsUpgrade`](crate::cache::CacheError::NeedsUpgrade) beside a node of release 0.2.0.
+    /// * Otherwise the same as [`History::publish`].
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, either all messages are appended or none.
+    ///
+    /// # Examples
+    /// ```
+    /// # use muster_router::{Muster, transport::memory::Network};
+    /// use muster_router::history::HistoryError;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let muster = Muster::builder("chat").transport(Network::new().node("a")).start().await?;
+    /// let history = muster.history("answers").await?;
+    /// let last = history.publish_at("answer:7", 1, ["The", " sky"]).await?;
+    /// assert_eq!(history.publish_at("answer:7", 1, ["The", " sky"]).await?, last);
+    /// let end = history.publish("answer:7", "[cancelled]").await?;
+    /// let late = history.publish_at("answer:7", last.offset() + 1, [" is"]).await;
+    /// assert_eq!(late, Err(HistoryError::Conflict { end }));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn publish_at(
+        &self,
+        group: impl Into<Group>,
+        offset: u64,
+        messages: impl IntoIterator<Item = impl Into<NewMessage>>,
+    ) -> Result<Position, HistoryError> {
+        let mut drafts = Drafts::default();
+        let checked = messages.into_iter().try_for_each(|it| drafts.push(None, it.into(), &self.0.config));
+        coop::spend_on_error(checked).await?;
+        self.store_at(group.into(), offset, drafts).await
+    }
+
     /// Publishes like [`History::publish_if_new`], or like [`History::publish`] without a `key`.
     pub(crate) async fn store(
         &self,
@@ -428,8 +480,20 @@ impl History {
             coop::spend().await;
             return Err(HistoryError::KeyLength { given, max: MAX_KEY_LEN });
         }
-        let key = key.map(Bytes::copy_from_slice);
-        coop::spend_on_error(publisher::publish(&self.0, group, key, message).await).await
+        let mut drafts = Drafts::default();
+        coop::spend_on_error(drafts.push(key.map(Bytes::copy_from_slice), message, &self.0.config)).await?;
+        coop::spend_on_error(publisher::publish(&self.0, group, None, drafts).await).await
+    }
+
+    /// Publishes like [`History::publish_at`].
+    pub(crate) async fn store_at(
+        &self,
+        group: Group,
+        offset: u64,
+        drafts: Drafts,
+    ) -> Result<Position, HistoryError> {
+        let stored = publisher::publish(&self.0, group, Some(offset), drafts).await;
+        Ok(coop::spend_on_error(stored).await?.published.position)
     }
 
     /// Subscribes to the messages of `group`, beginning at `start`.

@@ -10,15 +10,15 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use super::drafts::{BatchLimits, Drafts};
 use super::extension::Histories;
 use super::notice::{Batch, Notice, broadcast};
 use super::queues::{Call, Placed, Pushed};
 use super::shared::Shared;
-use super::{HistoryError, MAX_PAYLOAD_LEN, NewMessage, Position, Published, Start};
+use super::{HistoryError, Position, Published, Start};
 use crate::cache::api::log::LogResult;
 use crate::cache::logs::{Action, Append, Appended, Command, Draft, Skip};
 use crate::cache::{Applied, CacheError};
-use crate::muster::{MAX_HEADERS_LEN, headers_len};
 use crate::types::Group;
 
 const NOT_STARTED: CacheError = CacheError::Timeout { applied: Applied::No };
@@ -31,23 +31,17 @@ pub(crate) struct Stored {
     pub(crate) channel_epoch: u64,
 }
 
-/// Queues one message for `group`, starts the group's appender if there is none, and waits for the message's position.
+/// Queues a call for `group`, starts the group's appender if there is none, and waits for the last message's position.
+/// Without an `offset`, the call must have one message.
 pub(super) async fn publish(
     shared: &Arc<Shared>,
     group: Group,
-    key: Option<Bytes>,
-    message: NewMessage,
+    offset: Option<u64>,
+    drafts: Drafts,
 ) -> Result<Stored, HistoryError> {
     let tag = shared.check(&group, Start::Now)?;
-    let NewMessage { payload, headers } = message;
-    let given = payload.len();
-    let max = shared.config.max_bytes.min(MAX_PAYLOAD_LEN);
-    if given > max {
-        return Err(HistoryError::PayloadTooLarge { given, max });
-    }
-    let given = headers_len(&headers);
-    if given > MAX_HEADERS_LEN {
-        return Err(HistoryError::HeadersTooLarge { given, max: MAX_HEADERS_LEN });
+    if drafts.is_empty() {
+        return Err(BatchLimits::of(&shared.config).error());
     }
     if shared.driver.is_stopped() {
         return Err(CacheError::Stopped.into());
@@ -55,7 +49,7 @@ pub(super) async fn publish(
     let _accepted = shared.driver.extension::<Histories>().map(Histories::accept);
     let deadline = shared.driver.now() + shared.config.timeout;
     let (reply, mut result) = oneshot::channel();
-    let call = Call { key, payload, headers: headers.into(), deadline, reply, _accepted };
+    let call = Call { drafts, offset, deadline, reply, _accepted };
     let pushed = shared.queues.lock().push(group.clone(), call);
     let mut early = None;
     match pushed {
@@ -174,17 +168,16 @@ impl Appender {
     /// Returns a new append of the messages of `calls`.
     fn command(&self, calls: &[Call]) -> Command {
         let shared = &self.shared;
-        let draft = |call: &Call| Draft {
-            key: call.key.clone(),
-            payload: call.payload.clone(),
-            headers: call.headers.clone(),
+        let mut drafts = Vec::with_capacity(calls.len());
+        for call in calls {
+            drafts.extend_from_slice(&call.drafts);
+        }
+        let append = Append { number: shared.next_number(), is_repeat: false, drafts };
+        let action = match calls.first().and_then(|call| call.offset) {
+            Some(offset) => Action::AppendAt(offset, append),
+            None => Action::Append(append),
         };
-        let append = Append {
-            number: shared.next_number(),
-            is_repeat: false,
-            drafts: calls.iter().map(draft).collect(),
-        };
-        shared.command(&self.group, Action::Append(append))
+        shared.command(&self.group, action)
     }
 
     /// Wakes a drain (the node's orderly departure), which waits for the running publishes, after some have finished.
@@ -220,7 +213,7 @@ impl Appender {
         let driver = &self.shared.driver;
         let notices = self.shared.notice_group(&self.group);
         let (results, notice) = match result {
-            Ok(appended) => assign(&calls, &appended),
+            Ok(appended) => self.assign(&calls, &appended),
             Err(error) => {
                 // The append may have happened although it has failed.
                 let notice = if error.applied() == Applied::No { None } else { Some(Notice::Check) };
@@ -246,6 +239,44 @@ impl Appender {
         self.report_progress();
         unsent
     }
+
+    /// Returns the place of each call's last message, and the notice of the new messages.
+    fn assign(
+        &self,
+        calls: &[Call],
+        appended: &Appended,
+    ) -> (Vec<Result<Placed, HistoryError>>, Option<Notice>) {
+        let mut batch = Batch::new(appended.previous, appended.end.epoch, appended.channel);
+        let mut place = |index: usize, draft: &Draft| match appended.skipped.get(&index) {
+            Some(Skip::TooManyKeys) => Err(HistoryError::TooManyKeys),
+            Some(Skip::Conflict) => {
+                let tag = self.shared.check(&self.group, Start::Now)?;
+                Err(HistoryError::Conflict { end: Position { tag, mark: appended.end } })
+            }
+            Some(&Skip::Repeat { mark, is_in_log }) => {
+                // The offset of a message that a clear has taken names another one by now.
+                let channel = appended.channel.filter(|_| is_in_log);
+                Ok(Placed { mark, is_repeat: true, channel_epoch: channel.map_or(mark.epoch, |it| it.epoch) })
+            }
+            None => {
+                batch.push(draft.payload.clone(), &draft.headers);
+                let channel_epoch = appended.channel.map_or(batch.epoch, |channel| channel.epoch);
+                Ok(Placed { mark: batch.end(), is_repeat: false, channel_epoch })
+            }
+        };
+        let mut places = Vec::with_capacity(calls.len());
+        let mut index = 0;
+        for call in calls {
+            let mut last = None;
+            for draft in call.drafts.iter() {
+                last = Some(place(index, draft));
+                index += 1;
+            }
+            places.extend(last);
+        }
+        let notice = if batch.payloads.is_empty() { None } else { Some(Notice::Batch(batch)) };
+        (places, notice)
+    }
 }
 
 /// Fails the queued calls after a panic, or if the runtime is dropped.
@@ -256,27 +287,4 @@ impl Drop for Appender {
             drop(calls);
         }
     }
-}
-
-/// Returns the place of each call's message, and the notice of the new messages.
-fn assign(calls: &[Call], appended: &Appended) -> (Vec<Result<Placed, HistoryError>>, Option<Notice>) {
-    let mut batch = Batch::new(appended.previous, appended.end.epoch, appended.channel);
-    let mut places = Vec::with_capacity(calls.len());
-    for (index, call) in calls.iter().enumerate() {
-        places.push(match appended.skipped.get(&index) {
-            Some(Skip::TooManyKeys) => Err(HistoryError::TooManyKeys),
-            Some(&Skip::Repeat { mark, is_in_log }) => {
-                // The offset of a message that a clear has taken names another one by now.
-                let channel = appended.channel.filter(|_| is_in_log);
-                Ok(Placed { mark, is_repeat: true, channel_epoch: channel.map_or(mark.epoch, |it| it.epoch) })
-            }
-            None => {
-                batch.push(call.payload.clone(), &call.headers);
-                let channel_epoch = appended.channel.map_or(batch.epoch, |channel| channel.epoch);
-                Ok(Placed { mark: batch.end(), is_repeat: false, channel_epoch })
-            }
-        });
-    }
-    let notice = if batch.payloads.is_empty() { None } else { Some(Notice::Batch(batch)) };
-    (places, notice)
 }

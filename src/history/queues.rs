@@ -1,6 +1,6 @@
 //! The publishes that wait for an append: a queue for each group, and a waiting list beyond their common limit.
 //!
-//! A *call* is one publish. An *appender* takes batches of calls from one group's queue, and stores each batch with one
+//! A *call* is one publish, of one message or of several at an offset. An *appender* takes batches of calls from one group's queue, and stores each batch with one
 //! append to the group's log.
 //!
 //! # Invariants
@@ -13,21 +13,21 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::drafts::{BatchLimits, Drafts};
 use super::extension::Accepted;
 use super::{HistoryConfig, HistoryError};
-use crate::cache::logs::{BATCH_BYTES, BATCH_LEN, Headers, Mark};
+use crate::cache::logs::Mark;
 use crate::node::hashing::SeededState;
 use crate::types::Group;
 
 /// The most bytes in all queues and appends of a history.
 const QUEUE_BYTES: usize = 64 << 20;
-/// The bytes that a queued call takes in addition to its message.
+/// The bytes that a queued call takes in addition to each of its messages.
 const CALL_BYTES: usize = 512;
 
-/// The place of a call's message in the log.
+/// The place of a call's last message in the log.
 #[derive(Clone, Copy)]
 pub(super) struct Placed {
     pub(super) mark: Mark,
@@ -37,9 +37,9 @@ pub(super) struct Placed {
 }
 
 pub(super) struct Call {
-    pub(super) key: Option<Bytes>,
-    pub(super) payload: Bytes,
-    pub(super) headers: Headers,
+    pub(super) drafts: Drafts,
+    /// The offset that the first message must get. Such a call shares its append with no other.
+    pub(super) offset: Option<u64>,
     /// The call fails if its append has not begun by this time.
     pub(super) deadline: Duration,
     pub(super) reply: oneshot::Sender<Result<Placed, HistoryError>>,
@@ -52,12 +52,8 @@ impl Call {
         drop(self.reply.send(result));
     }
 
-    fn message_bytes(&self) -> usize {
-        self.payload.len() + self.headers.bytes()
-    }
-
     fn bytes(&self) -> usize {
-        self.message_bytes() + CALL_BYTES
+        self.drafts.bytes() + self.drafts.len() * CALL_BYTES
     }
 }
 
@@ -144,9 +140,10 @@ impl Queues {
     pub(super) fn take_batch(&mut self, group: &Group, config: &HistoryConfig) -> Vec<Call> {
         let Some(Queue { calls, taken_bytes }) = self.by_group.get_mut(group) else { return Vec::new() };
         let mut bytes = 0;
-        let fitting = calls.iter().take(BATCH_LEN.min(config.max_messages)).take_while(|call| {
-            bytes += call.message_bytes();
-            bytes <= BATCH_BYTES.min(config.max_bytes)
+        let limits = BatchLimits::of(config);
+        let fitting = calls.iter().take(limits.messages).take_while(|call| {
+            bytes += call.drafts.bytes();
+            bytes <= limits.bytes && call.offset.is_none()
         });
         let count = fitting.count().max(1);
         let batch: Vec<Call> =

@@ -22,8 +22,12 @@ pub(crate) enum Kind {
     Malformed,
     Unauthorized,
     NotFound,
-    WrongMethod { allowed: String },
+    WrongMethod {
+        allowed: String,
+    },
     Timeout,
+    #[cfg(feature = "history")]
+    Conflict,
     TooLarge,
     Compressed,
     Unavailable,
@@ -34,17 +38,25 @@ pub(crate) struct Failure {
     kind: Kind,
     cause: String,
     may_have_applied: bool,
+    /// Further fields of the answer.
+    fields: Vec<(&'static str, Value)>,
 }
 
 impl Failure {
     /// Creates the error of a call that has had no effect.
     pub(crate) fn new(kind: Kind, cause: impl Display) -> Self {
-        Self { kind, cause: shortened(cause.to_string()), may_have_applied: false }
+        Self { kind, cause: shortened(cause.to_string()), may_have_applied: false, fields: Vec::new() }
     }
 
     /// Creates the error of a call that may have taken effect.
     pub(super) fn interrupted(cause: impl Display) -> Self {
         Self { may_have_applied: true, ..Self::new(Kind::Unavailable, cause) }
+    }
+
+    #[cfg(feature = "history")]
+    pub(super) fn with_field(mut self, name: &'static str, value: impl Into<Value>) -> Self {
+        self.fields.push((name, value.into()));
+        self
     }
 
     /// Names the message of a batch that has caused the error.
@@ -82,17 +94,25 @@ impl IntoResponse for Failure {
             Kind::NotFound => (StatusCode::NOT_FOUND, "not_found"),
             Kind::WrongMethod { .. } => (StatusCode::METHOD_NOT_ALLOWED, "wrong_method"),
             Kind::Timeout => (StatusCode::REQUEST_TIMEOUT, "timeout"),
+            #[cfg(feature = "history")]
+            Kind::Conflict => (StatusCode::CONFLICT, "conflict"),
             Kind::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
             Kind::Compressed => (StatusCode::UNSUPPORTED_MEDIA_TYPE, "compressed"),
             Kind::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
         };
-        let body = json!({ "error": code, "cause": self.cause, "may_have_applied": self.may_have_applied });
+        let mut body =
+            json!({ "error": code, "cause": self.cause, "may_have_applied": self.may_have_applied });
+        for (name, value) in self.fields {
+            body[name] = value;
+        }
         let advice = match &self.kind {
             Kind::Unauthorized => Some([(header::WWW_AUTHENTICATE, "Bearer")]),
             Kind::WrongMethod { allowed } => Some([(header::ALLOW, allowed.as_str())]),
             Kind::Compressed => Some([(header::ACCEPT_ENCODING, "identity")]),
             Kind::Unavailable => Some([(header::RETRY_AFTER, RETRY_AFTER_SECS)]),
             Kind::Malformed | Kind::NotFound | Kind::Timeout | Kind::TooLarge => None,
+            #[cfg(feature = "history")]
+            Kind::Conflict => None,
         };
         (advice, json_response(status, json_line(&body))).into_response()
     }
@@ -174,7 +194,13 @@ impl From<HistoryError> for Failure {
             | HistoryError::KeyLength { .. }
             | HistoryError::MalformedPosition(_)
             | HistoryError::ForeignPosition { .. } => Kind::Malformed,
-            HistoryError::PayloadTooLarge { .. } | HistoryError::HeadersTooLarge { .. } => Kind::TooLarge,
+            HistoryError::PayloadTooLarge { .. }
+            | HistoryError::HeadersTooLarge { .. }
+            | HistoryError::BatchSize { .. } => Kind::TooLarge,
+            HistoryError::Conflict { end } => {
+                let failure = Self::new(Kind::Conflict, error);
+                return failure.with_field("position", end.to_string()).with_field("offset", end.offset());
+            }
             HistoryError::Config(_)
             | HistoryError::TooManyKeys
             | HistoryError::TooManyGroups

@@ -13,10 +13,10 @@ use super::query::Query;
 
 const LIMITS: Limits = Limits { max_group_len: 64, max_payload_len: 128 };
 
-/// Fuzzes the decoders of both kinds of batch. Each must survive a round trip.
+/// Fuzzes the decoders of all kinds of batch. Each must survive a round trip.
 pub fn http_batch(input: &[u8]) -> bool {
     #[cfg(feature = "history")]
-    let is_history_batch = history_batch(input);
+    let is_history_batch = history_batch(input) | drafts(input);
     #[cfg(not(feature = "history"))]
     let is_history_batch = false;
     broadcast_batch(input) || is_history_batch
@@ -54,6 +54,22 @@ fn history_batch(input: &[u8]) -> bool {
         messages.push(json!({ "group": group, "key": key, "payload": payload, "headers": headers }));
     }
     assert_eq!(parse(json!(messages).to_string().as_bytes(), LIMITS).ok(), Some(batch));
+    true
+}
+
+#[cfg(feature = "history")]
+fn drafts(input: &[u8]) -> bool {
+    use super::history_batch::parse_drafts;
+
+    let config = crate::history::HistoryConfig::default();
+    let Ok(drafts) = parse_drafts(input, &config) else { return false };
+    let mut messages = Vec::new();
+    for draft in drafts.iter() {
+        let headers: BTreeMap<_, _> =
+            draft.headers.as_slice().iter().map(|(name, value)| (name, data(value))).collect();
+        messages.push(json!({ "payload": data(&draft.payload), "headers": headers }));
+    }
+    assert_eq!(parse_drafts(json!(messages).to_string().as_bytes(), &config).ok().as_deref(), Some(&*drafts));
     true
 }
 

@@ -1,6 +1,8 @@
 //! The routes of the histories that the server has added.
 
 use std::collections::BTreeMap;
+use std::future::ready;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::http::HeaderValue;
 use bytes::Bytes;
@@ -16,7 +18,7 @@ use super::history_batch::{self, Message};
 use super::messages::Limits;
 use super::pages::{self, Pages};
 use super::query::Query;
-use crate::cache::CacheError;
+use crate::cache::{Applied, CacheError};
 use crate::history::{
     Direction, History, HistoryError, HistoryMessage, HistoryPage, MAX_PAYLOAD_LEN, NewMessage, Position,
     Published, Start,
@@ -81,18 +83,46 @@ impl Histories {
         accepted::finish(&self.muster, share, publish_all(history, batch)).await
     }
 
+    pub(super) async fn publish_at(
+        &self,
+        query: &Query,
+        body: Bytes,
+        mut share: Share,
+    ) -> Result<Value, Failure> {
+        let history = self.find(query)?;
+        let group = query.one("group")?.into();
+        let offset = query.offset()?;
+        let drafts = history_batch::parse_drafts(&body, history.config())?;
+        drop(body);
+        share.grow(drafts.len() * MESSAGE_BYTES)?;
+        let position = history.store_at(group, offset, drafts).await?;
+        Ok(json!({ "position": position, "offset": position.offset() }))
+    }
+
+    pub(super) async fn clear(&self, query: &Query) -> Result<Value, Failure> {
+        self.find(query)?.clear(query.one("group")?).await?;
+        Ok(json!({}))
+    }
+
     /// Reads a page within the budget. Its size is not known beforehand, so the read starts again with a larger
     /// reservation whenever it exceeds one.
     pub(super) async fn read(&self, query: &Query, pages: &Pages) -> Result<Bytes, Failure> {
         let group = Group::from(query.one("group")?);
         let limit = query.limit()?;
         let history = self.find(query)?;
-        let direction = match (position(query, "after")?, position(query, "before")?) {
-            (None, None) => Direction::From(Start::Last(limit)),
-            (Some(after), None) => Direction::From(Start::After(after)),
-            (None, Some(before)) => Direction::Before(before),
-            (Some(_), Some(_)) => return Err(Failure::new(Kind::Malformed, "pass either after or before")),
-        };
+        let direction =
+            match (query.optional("start")?, position(query, "after")?, position(query, "before")?) {
+                (None, None, None) => Direction::From(Start::Last(limit)),
+                (Some(b"beginning"), None, None) => Direction::From(Start::Beginning),
+                (None, Some(after), None) => Direction::From(Start::After(after)),
+                (None, None, Some(before)) => Direction::Before(before),
+                _ => {
+                    return Err(Failure::new(
+                        Kind::Malformed,
+                        "pass either after or before, or start=beginning",
+                    ));
+                }
+            };
         let mut bytes = pages::FREE_BYTES;
         loop {
             let reservation = pages.reserve(bytes).await?;
@@ -120,23 +150,57 @@ async fn publish(
     Ok(json!({ "position": position, "repeat": is_repeat }))
 }
 
-/// A history appends concurrent calls in the order of their first poll, which is that of the batch.
+/// A history appends concurrent calls in the order of their first poll, which is that of the batch. After a failure, no
+/// further call begins, and those that have begun run to their results.
 async fn publish_all(history: History, batch: Vec<Message>) -> Result<Value, Failure> {
-    let mut results = Vec::with_capacity(batch.len());
+    let count = batch.len();
+    let has_failed = AtomicBool::new(false);
     let begin = |Message { group, key, payload, headers }| {
         publish(&history, group, key, NewMessage::new(payload).headers(headers.unpack()))
     };
-    let mut publishes = stream::iter(batch).map(begin).buffered(CONCURRENT_PUBLISHES);
-    while let Some(result) = publishes.next().await {
-        match result {
-            Ok(published) => results.push(published),
-            Err(error) => {
-                let cause = format!("the earlier messages are stored, and later ones may be: {error}");
-                return Err(Failure::interrupted(cause).at_index(results.len()));
-            }
-        }
+    let begun = stream::iter(batch).take_while(|_| ready(!has_failed.load(Ordering::Relaxed))).map(begin);
+    let results: Vec<_> = begun
+        .buffered(CONCURRENT_PUBLISHES)
+        .inspect(|result| {
+            has_failed.fetch_or(result.is_err(), Ordering::Relaxed);
+        })
+        .collect()
+        .await;
+    match results.iter().enumerate().find_map(|(index, result)| Some((index, result.as_ref().err()?))) {
+        Some((index, error)) => Err(partial_failure(&results, count, index, error)),
+        None => Ok(Value::from_iter([("results", Value::from_iter(results.into_iter().flatten()))])),
     }
-    Ok(Value::from_iter([("results", results)]))
+}
+
+/// Returns the error of a batch of `count` messages. `results` are those of its first ones, and the first `error` among
+/// them is at `index`.
+fn partial_failure(
+    results: &[Result<Value, HistoryError>],
+    count: usize,
+    index: usize,
+    error: &HistoryError,
+) -> Failure {
+    let stored = results.iter().flatten().count();
+    let mut unknown = 0;
+    let mut entries = Vec::with_capacity(count);
+    for result in results {
+        entries.push(result.as_ref().cloned().unwrap_or_else(|error| {
+            let may_have_applied = error.applied() != Applied::No;
+            unknown += usize::from(may_have_applied);
+            json!({ "may_have_applied": may_have_applied })
+        }));
+    }
+    entries.resize(count, json!({ "may_have_applied": false }));
+    let cause = format!(
+        "{stored} of {count} messages are stored, and {unknown} more may be; `results` says which. \
+         For the message at index {index}, {error}"
+    );
+    let failure = if stored + unknown > 0 {
+        Failure::interrupted(cause)
+    } else {
+        Failure::new(Kind::Unavailable, cause)
+    };
+    failure.with_field("results", entries)
 }
 
 fn position(query: &Query, name: &str) -> Result<Option<Position>, Failure> {

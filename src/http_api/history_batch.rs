@@ -1,4 +1,4 @@
-//! A list of messages for a history, which is checked as a whole before the first is published.
+//! The lists of messages for a history. Each is checked as a whole before its first message is published.
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -8,7 +8,7 @@ use super::data::Data;
 use super::failure::{Failure, Kind};
 use super::headers::Headers;
 use super::messages::{self, Limits};
-use crate::history::{HistoryError, MAX_KEY_LEN};
+use crate::history::{Drafts, HistoryConfig, HistoryError, MAX_KEY_LEN, NewMessage};
 use crate::{Group, MAX_HEADERS_LEN};
 
 /// The most messages in a batch. The answer has an entry for each.
@@ -90,6 +90,32 @@ pub(super) fn parse(body: &[u8], limits: Limits) -> Result<Vec<Message>, Failure
         Ok(())
     })?;
     Ok(batch)
+}
+
+/// A message of an append at an offset, in JSON.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "an object with the field `payload`")]
+struct StreamItem<'a> {
+    #[serde(borrow, default, deserialize_with = "messages::payload_field")]
+    payload: Option<Data<'a>>,
+    #[serde(borrow, default, deserialize_with = "messages::json_field")]
+    json: Option<&'a RawValue>,
+    #[serde(borrow, default)]
+    headers: Headers<'a>,
+}
+
+/// Returns the messages of an append at an offset. Fails at the first that does not fit in it.
+pub(super) fn parse_drafts(body: &[u8], config: &HistoryConfig) -> Result<Drafts, Failure> {
+    let mut drafts = Drafts::default();
+    messages::for_each(body, |item: StreamItem<'_>| {
+        let payload = messages::payload_of(item.payload, item.json)?.0.into_owned();
+        let headers = item.headers.0.into_iter().map(|(name, value)| (name, value.0.into_owned()));
+        Ok(drafts.push(None, NewMessage::new(payload).headers(headers), config)?)
+    })?;
+    if drafts.is_empty() {
+        return Err(Failure::new(Kind::Malformed, "the body has no message"));
+    }
+    Ok(drafts)
 }
 
 impl Message {

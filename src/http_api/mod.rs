@@ -72,7 +72,7 @@ impl HttpApi {
         Self(Routes::new(muster.clone(), access))
     }
 
-    /// Lets callers publish to `history` and read it, by its name. They cannot open a history themselves.
+    /// Lets callers publish to `history`, read it and clear its groups, by its name. They cannot open a history themselves.
     #[cfg(feature = "history")]
     pub fn history(mut self, history: History) -> Self {
         self.0.add_history(history);

@@ -77,6 +77,15 @@ impl Query {
         }
     }
 
+    /// Returns the parameter `offset`.
+    #[cfg(feature = "history")]
+    pub(super) fn offset(&self) -> Result<u64, Failure> {
+        match String::from_utf8_lossy(self.one("offset")?).parse() {
+            Ok(offset @ 1..) => Ok(offset),
+            _ => Err(Failure::new(Kind::Malformed, "the parameter offset must be a whole number from 1")),
+        }
+    }
+
     /// Returns the name and the value of each parameter `header=NAME:VALUE`.
     pub(super) fn headers(&self) -> Result<Vec<(&str, Vec<u8>)>, Failure> {
         let headers: Option<_> = self.all("header").into_iter().map(split_header).collect();

@@ -22,8 +22,8 @@ use crate::Muster;
 #[cfg(feature = "history")]
 use crate::history::History;
 
-const IGNORED_KEY: &str = "the header Idempotency-Key had no effect, so it does not prevent duplicates; \
-                           use it on /history, or give each message of /history/batch a `key`";
+const USELESS_KEY: &str = "this route cannot honour the header Idempotency-Key, so nothing was done; use it on /history, \
+                           give each message of /history/batch a `key`, or leave it out";
 
 #[derive(Clone, Copy)]
 enum Call {
@@ -33,6 +33,10 @@ enum Call {
     Publish,
     #[cfg(feature = "history")]
     PublishBatch,
+    #[cfg(feature = "history")]
+    PublishAt,
+    #[cfg(feature = "history")]
+    Clear,
     #[cfg(feature = "history")]
     ReadHistory,
     Count,
@@ -63,7 +67,7 @@ static TABLE: &[Route] = &[
     (
         Method::GET,
         "/history",
-        &["name", "group", "after", "before", "limit"],
+        &["name", "group", "after", "before", "limit", "start"],
         Content::Ignored,
         Call::ReadHistory,
     ),
@@ -71,6 +75,10 @@ static TABLE: &[Route] = &[
     (Method::POST, "/history", &["name", "group", "header"], Content::Payload, Call::Publish),
     #[cfg(feature = "history")]
     (Method::POST, "/history/batch", &["name"], Content::Batch, Call::PublishBatch),
+    #[cfg(feature = "history")]
+    (Method::POST, "/history/at", &["name", "group", "offset"], Content::Batch, Call::PublishAt),
+    #[cfg(feature = "history")]
+    (Method::POST, "/history/clear", &["name", "group"], Content::Ignored, Call::Clear),
     (Method::GET, "/count", &["group"], Content::Ignored, Call::Count),
     (Method::GET, "/groups", &["prefix", "after", "limit"], Content::Ignored, Call::Groups),
     #[cfg(feature = "presence")]
@@ -126,7 +134,11 @@ impl Routes {
             let cause = "the header `Authorization: Bearer TOKEN` is missing, or its token is wrong";
             return Err(Failure::new(Kind::Unauthorized, cause));
         }
-        let &(_, _, parameters, content, call) = find_route(&head.method, head.uri.path())?;
+        let &(ref method, path, parameters, content, call) = find_route(&head.method, head.uri.path())?;
+        let key = head.headers.get("idempotency-key");
+        if key.is_some() && method == Method::POST && path != "/history" {
+            return Err(Failure::new(Kind::Malformed, USELESS_KEY));
+        }
         let query = Query::parse(head.uri.query().unwrap_or_default(), parameters)?;
         if content != Content::Ignored {
             refuse_compression(&head.headers)?;
@@ -137,20 +149,17 @@ impl Routes {
             self.muster.max_payload_len()
         };
         let (body, share) = self.intake.read(upload, max_len).await?;
-        let key = head.headers.get("idempotency-key");
-        let warn_of_key = |mut answer: Value| {
-            if key.is_some() {
-                answer["warning"] = IGNORED_KEY.into();
-            }
-            answer
-        };
         let answer = match call {
-            Call::Broadcast => self.broadcasts.broadcast(&query, body, share).await.map(warn_of_key),
-            Call::Batch => self.broadcasts.batch(&query, body, share).await.map(warn_of_key),
+            Call::Broadcast => self.broadcasts.broadcast(&query, body, share).await,
+            Call::Batch => self.broadcasts.batch(&query, body, share).await,
             #[cfg(feature = "history")]
             Call::Publish => self.histories.publish(&query, key, body).await,
             #[cfg(feature = "history")]
-            Call::PublishBatch => self.histories.batch(&query, body, share).await.map(warn_of_key),
+            Call::PublishBatch => self.histories.batch(&query, body, share).await,
+            #[cfg(feature = "history")]
+            Call::PublishAt => self.histories.publish_at(&query, body, share).await,
+            #[cfg(feature = "history")]
+            Call::Clear => self.histories.clear(&query).await,
             #[cfg(feature = "history")]
             Call::ReadHistory => return self.histories.read(&query, self.intake.pages()).await,
             Call::Count => {

@@ -12,7 +12,7 @@ use super::Refusal;
 use super::binary::SentBytes;
 use super::failure::INVALID;
 #[cfg(feature = "history")]
-use crate::history::Position;
+use crate::history::{Position, Start};
 
 /// A client's request in the [default format](crate::guide::format#from-the-client), for
 /// [`Client::recv_json`](super::Client::recv_json). `T` is the type of the application's own messages.
@@ -29,13 +29,32 @@ pub struct Request<T> {
     /// The position from which a joining client wants to resume.
     #[cfg(feature = "history")]
     pub position: Option<Position>,
+    #[cfg(feature = "history")]
+    first_start: Option<FirstStart>,
     /// The operation.
     pub action: Action<T>,
     /// As JSON text, because a tree of values can take many times the message's size.
     params: Option<Box<str>>,
 }
 
+/// Where a client without a position wants to start.
+#[cfg(feature = "history")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum FirstStart {
+    Beginning,
+}
+
 impl<T> Request<T> {
+    /// Returns where a joining client wants the room's history to start: after its `position`, or else at the beginning
+    /// if it has asked for that. `None` leaves the choice to the handler.
+    ///
+    /// Use `position` instead where a newcomer must not read all that the room retains.
+    #[cfg(feature = "history")]
+    pub fn start(&self) -> Option<Start> {
+        self.position.map(Start::After).or(self.first_start.map(|FirstStart::Beginning| Start::Beginning))
+    }
+
     /// Decodes the `params` of a join, which can be any JSON value. Without any, it decodes `null`, so use an `Option`
     /// if they may be missing.
     ///
@@ -80,6 +99,8 @@ struct Fields<T> {
     key: Option<String>,
     #[cfg(feature = "history")]
     position: Option<Position>,
+    #[cfg(feature = "history")]
+    start: Option<FirstStart>,
     #[serde(default = "Option::default", deserialize_with = "present", bound = "T: Deserialize<'de>")]
     data: Option<T>,
     base64: Option<String>,
@@ -115,6 +136,8 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Request<T> {
             key: fields.key.unwrap_or_default(),
             #[cfg(feature = "history")]
             position: fields.position,
+            #[cfg(feature = "history")]
+            first_start: fields.start,
             action,
             params: fields.params.map(Into::into),
         })
@@ -169,4 +192,28 @@ pub(super) fn key_of(message: &[u8]) -> Option<String> {
         key: String,
     }
     serde_json::from_slice::<Keyed>(message).ok().map(|keyed| keyed.key)
+}
+
+#[cfg(all(test, feature = "history"))]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::Muster;
+    use crate::transport::memory::Network;
+
+    // Catches: a client that starts again at each reconnect, or whose unknown start is ignored.
+    #[tokio::test]
+    async fn a_position_overrides_the_first_start() {
+        let muster = Muster::builder("s").transport(Network::new().node("a")).start().await.unwrap();
+        let position = muster.history("h").await.unwrap().publish("r", "").await.unwrap();
+        let start_of = |start: Option<&str>, position: Option<Position>| {
+            let join = json!({ "type": "join", "room": "r", "start": start, "position": position });
+            serde_json::from_str::<Request<()>>(&join.to_string()).map(|request| request.start()).ok()
+        };
+        assert_eq!(start_of(None, None), Some(None));
+        assert_eq!(start_of(Some("beginning"), None), Some(Some(Start::Beginning)));
+        assert_eq!(start_of(Some("beginning"), Some(position)), Some(Some(Start::After(position))));
+        assert_eq!(start_of(Some("end"), None), None);
+    }
 }

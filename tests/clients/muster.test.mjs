@@ -572,6 +572,32 @@ test('a later listener resumes from its own position, or is told that it cannot'
   assert.deepEqual(await startOf(chat, 'p3'), ['lost', 'q1', 'Join'])
 })
 
+test('a room asks for its beginning until it has a position, and again after lost', async () => {
+  const log = []
+  const chat = connect(ADDRESS)
+  chat.join('r')
+  chat.join('r', { ...recorder(log), start: 'beginning' })
+  let socket = await accept()
+  socket.emit(following('p0'), history('p1'))
+  socket.confirm('join', { start: 'beginning' })
+  socket.end()
+  socket = await accept()
+  socket.emit(following('p1'))
+  socket.confirm('join', { position: 'p1' })
+  socket.emit({ type: 'reset', cause: 'lost', position: 'q0' })
+  socket.expect('join', { start: 'beginning' })
+  assert.deepEqual(log, [['Message', 'p1'], ['Join'], ['Join'], ['Gap', 0], ['Reset', 'lost']])
+})
+
+test('a later listener that needs the beginning is told if the room has not asked for it', async () => {
+  const { chat, socket } = await joined()
+  socket.emit(history('p1'))
+  const log = []
+  chat.join('r', { ...recorder(log), start: 'beginning' })
+  await settle()
+  assert.deepEqual(log, [['Reset', 'trimmed'], ['Message', 'p1'], ['Join']])
+})
+
 test('a room keeps 64 KiB for later listeners, which no earlier one can change', async () => {
   const { chat, socket } = await joined()
   chat.join('r', { onMessage: data => data.pop() })
@@ -932,6 +958,19 @@ test('bytes go out as base64, as they were at the call', async () => {
   room.notify(Uint16Array.of(0x3232))
   assert.throws(() => room.notify(new Blob([])), { outcome: 'unsent' })
   assert.deepEqual(socket.sent, [{ type: 'send', room: 'r', base64: 'MjI=' }])
+})
+
+test('bytes inside a JSON value are refused, with advice', async () => {
+  const { room, socket } = await joined()
+  const refusal = { outcome: 'unsent', message: /in the field "say": send the bytes as a message of their own/ }
+  for (const bytes of [new ArrayBuffer(2), Uint8Array.of(1), new DataView(new ArrayBuffer(2)), new Blob(['42'])]) {
+    await assert.rejects(room.send({ list: [{ say: bytes }] }), refusal)
+    assert.throws(() => room.notify({ say: bytes }), refusal)
+  }
+  assert.deepEqual(socket.sent, [])
+  const sent = room.send({ say: null })
+  socket.confirm('send', { data: { say: null } })
+  await sent
 })
 
 test('a Blob keeps its place while it is read, and fails alone if it cannot be', async () => {

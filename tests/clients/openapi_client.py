@@ -11,7 +11,7 @@ from pathlib import Path
 
 from muster_api import AuthenticatedClient
 from muster_api.models import DataType1 as Base64
-from muster_api.models import Error, HistoryMessage, Message, MessageHeaders
+from muster_api.models import Error, HistoryMessage, Message, MessageHeaders, Start, StreamMessage
 from muster_api.types import File
 
 description, url, token = sys.argv[1:]
@@ -49,6 +49,13 @@ assert (repeat.position, repeat.repeat, second.repeat) == (first.position, True,
 assert [it.payload for it in call("readHistory", **orders).messages] == [Base64("/w=="), "[1]"]
 assert call("readHistory", **orders, after=first.position).next_ == second.position
 assert call("readHistory", **orders, before=second.position, limit=1).next_ == first.position
+
+answer = {"name": "rooms", "group": "answer:1"}
+assert call("publishAt", **answer, offset=1, body=[StreamMessage(payload="a"), StreamMessage(json=1)]).offset == 2
+assert call("publishAt", status=409, **answer, offset=2, body=[StreamMessage(payload="b")]).offset == 2
+assert [it.payload for it in call("readHistory", **answer, start=Start.BEGINNING, limit=1).messages] == ["a"]
+call("clearHistory", **answer)
+assert call("readHistory", **answer).messages == []
 
 assert call("count", group="lobby").count == 2
 page = call("groups", prefix="user:", limit=1)

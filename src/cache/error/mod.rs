@@ -326,8 +326,8 @@ pub enum CacheError {
     #[error("{0}; nothing was changed")]
     #[serde(skip)]
     Config(#[from] ConfigError),
-    /// This node has been started into a cluster whose release is [too old](crate::guide::upgrade#older-clusters).
-    /// The call can succeed once `nodes` are upgraded.
+    /// The call needs a feature that some nodes lack, or this node has been started into a cluster whose release is
+    /// [too old](crate::guide::upgrade#older-clusters). The call can succeed once `nodes` are upgraded.
     #[error(
         "{feature} needs a newer release on {}; nothing was changed",
         nodes.iter().map(NodeId::as_str).collect::<Vec<_>>().join(", ")

@@ -8,9 +8,10 @@ use crate::cache::logs::{self, Command, Page, Skip};
 use crate::cache::operation::Outcome;
 
 impl LogCommand {
-    /// A log in records follows the `retention` of its publishers.
-    pub(crate) fn of(command: Command, retention: Retention) -> Self {
+    /// A log in records follows the `retention` of its publishers. Returns `None` if records have no such command.
+    pub(crate) fn of(command: Command, retention: Retention) -> Option<Self> {
         let action = match command.action {
+            logs::Action::AppendAt(..) => return None,
             logs::Action::Read(query) => Action::read(&query),
             logs::Action::Edit(edit) => Action::Edit(edit, retention),
             logs::Action::Append(logs::Append { number, drafts, .. }) => {
@@ -22,7 +23,7 @@ impl LogCommand {
                 Action::append(Append { number, messages, retention }, headers)
             }
         };
-        Self::new(Bytes::copy_from_slice(command.log.as_bytes()), command.writer, action)
+        Some(Self::new(Bytes::copy_from_slice(command.log.as_bytes()), command.writer, action))
     }
 }
 

@@ -30,6 +30,8 @@ pub(crate) enum Action {
     Append(Append),
     /// The result is the last offset that the edit affects, or 0.
     Edit(Edit),
+    /// Appends all messages if the first gets this offset, and otherwise none. The result is [`Appended`].
+    AppendAt(u64, Append),
 }
 
 /// Appends messages, once however often it is executed. A writer has one append per log in flight.
@@ -62,6 +64,8 @@ pub(crate) enum Skip {
     },
     /// The message has a new idempotency key, and an owner of the partition has reached its quota of keys.
     TooManyKeys,
+    /// The append has named an offset that is not the next, and the log has other messages there or none.
+    Conflict,
 }
 
 /// The result of an append.
@@ -99,7 +103,10 @@ impl Command {
     }
 
     pub(crate) fn drafts(&self) -> &[Draft] {
-        if let Action::Append(append) = &self.action { &append.drafts } else { &[] }
+        match &self.action {
+            Action::Append(append) | Action::AppendAt(_, append) => &append.drafts,
+            Action::Read(_) | Action::Edit(_) => &[],
+        }
     }
 
     /// Returns the approximate size on the wire, in bytes.

@@ -291,8 +291,8 @@ impl Shared {
         let stands_alone =
             !self.membership.is_any_absent() || participants.side.shortfall_in_cache.is_some_and(is_half);
         let has_own_storage = self.has_own_storage(replica.store());
-        if !has_own_storage {
-            write.convert_for_records(&self.settings.config);
+        if !has_own_storage && !write.convert_for_records(&self.settings.config) {
+            return Err(CacheError::NotActive { partition: self.replicas.partition_at(index) });
         }
         if let WriteCommand::Log(command) = write {
             command.may_be_outdated = is_minority && !stands_alone;

@@ -240,13 +240,16 @@ impl ReadCommand {
 }
 
 impl WriteCommand {
-    /// Converts a command on a history's log for a partition that keeps its logs as records.
+    /// Converts a command on a history's log for a partition that keeps its logs as records. Returns `false` if those
+    /// have no such command.
     #[inline]
-    pub(crate) fn convert_for_records(&mut self, config: &CacheConfig) {
-        if let WriteCommand::Log(command) = self {
-            let converted = LogCommand::of(logs::Command::clone(command), config.logs.retention);
-            *self = WriteCommand::LegacyLog(Box::new(converted));
-        }
+    pub(crate) fn convert_for_records(&mut self, config: &CacheConfig) -> bool {
+        let WriteCommand::Log(command) = self else { return true };
+        let Some(converted) = LogCommand::of(logs::Command::clone(command), config.logs.retention) else {
+            return false;
+        };
+        *self = WriteCommand::LegacyLog(Box::new(converted));
+        true
     }
 
     /// Translates the command into log entries, based on the current contents of `store`.

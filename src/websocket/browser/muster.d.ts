@@ -64,6 +64,11 @@ export type RoomOptions<Data = unknown, Meta = unknown> = {
      */
     position?: string | undefined;
     /**
+     * Without a position, asks for the room's history from its first message, if the handler
+     * uses `Request::start`. The reset 'trimmed' comes first if that message is gone.
+     */
+    start?: 'beginning';
+    /**
      * The parameters of each join. If several calls share the room, the last that
      * has any gives those of its further joins.
      */

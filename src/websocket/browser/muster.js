@@ -42,6 +42,8 @@
  * @template [Meta=unknown] The payload of its presence entries, which is not checked either.
  * @typedef {object} RoomOptions
  * @property {string | undefined} [position] An earlier `room.position` to resume from.
+ * @property {'beginning'} [start] Without a position, asks for the room's history from its first message, if the handler
+ *   uses `Request::start`. The reset 'trimmed' comes first if that message is gone.
  * @property {PerAttempt<Params>} [params] The parameters of each join. If several calls share the room, the last that
  *   has any gives those of its further joins.
  * @property {(data: unknown) => void} [onJoin] The server has confirmed a join, the first or a later one, with the data of
@@ -688,7 +690,7 @@ class Channel {
   messages = []
   /**
    * The request that waits for its reply.
-   * @type {{ type: 'join' | 'leave' | 'send', key: string, room?: string, position?: string } | null}
+   * @type {{ type: 'join' | 'leave' | 'send', key: string, room?: string, position?: string, start?: string } | null}
    */
   request = null
   /** @type {ReturnType<typeof setTimeout> | undefined} */
@@ -736,9 +738,9 @@ class Channel {
   }
 
   /** @param {Membership} room */
-  async transmitJoin({ position, params }) {
+  async transmitJoin({ position, start, params }) {
     /** @type {Channel['request']} */
-    const request = { type: 'join', room: this.name, key: randomKey(), position }
+    const request = { type: 'join', room: this.name, key: randomKey(), position, start }
     if (params === undefined) return this.transmit(request)
     this.request = request
     try {
@@ -887,6 +889,13 @@ class Membership {
   /** @type {RoomOptions['params']} */
   params
   /**
+   * What the latest join has asked for in place of a position.
+   * @type {RoomOptions['start']}
+   */
+  start
+  /** True if a join has left the first message to the server's choice. */
+  mayLackBeginning = false
+  /**
    * The data of the reply to the last join.
    * @type {unknown}
    */
@@ -933,6 +942,9 @@ class Membership {
     for (const listener of this.newcomers) {
       this.newcomers.delete(listener)
       this.listeners.add(listener)
+      // If the backlog has a start, its replay tells of the missing messages.
+      const missesBeginning = this.mayLackBeginning && this.backlog.start === undefined && listener.needsBeginning()
+      if (missesBeginning) listener.reset('trimmed', undefined)
       this.backlog.replay(listener)
       if (this.entries) call(listener.callbacks.onPresence, this.presence())
       if (this.count) call(listener.callbacks.onCount, { ...this.count })
@@ -943,6 +955,10 @@ class Membership {
   beginJoin() {
     this.isFollowing = false
     this.isLost = false
+    const isFirst = this.position === undefined
+    const needsBeginning = [...this.listeners, ...this.newcomers].some(listener => listener.needsBeginning())
+    this.start = isFirst && needsBeginning ? 'beginning' : undefined
+    if (isFirst) this.mayLackBeginning = !needsBeginning
   }
 
   /** @param {unknown} answer */
@@ -1019,6 +1035,7 @@ class Membership {
   startAgain() {
     this.position = undefined
     this.backlog = new Backlog(undefined)
+    this.mayLackBeginning = false
     this.isFollowing = false
     this.isJoined = false
     this.isLost = true
@@ -1092,6 +1109,10 @@ class Listener {
   /** @returns {RoomOptions} */
   get callbacks() {
     return this.hasEnded ? {} : this.options
+  }
+
+  needsBeginning() {
+    return this.options.start === 'beginning' && this.position === undefined
   }
 
   /** @param {unknown} answer */
@@ -1216,10 +1237,21 @@ function parse(text) {
  * @param {number} [moreBytes] The size of a payload that the request still lacks.
  */
 function encode(request, { maxMessageBytes: max = 64 << 10 }, moreBytes = 0) {
-  const text = JSON.stringify(request)
+  const text = JSON.stringify(request, refuseBytes)
   const bytes = new TextEncoder().encode(text).length + moreBytes
   if (bytes > max) throw new SendError('unsent', `the message has ${bytes} bytes, but the limit is ${max}`)
   return { text, bytes }
+}
+
+/**
+ * JSON would turn bytes into an empty object, or into one with a field for each byte.
+ * @param {string} name
+ * @param {unknown} value
+ */
+function refuseBytes(name, value) {
+  if (typeof value !== 'object' || !(isBlob(value) || bytesOf(value))) return value
+  const advice = 'send the bytes as a message of their own, or encode them as a string, such as base64'
+  throw new SendError('unsent', `JSON cannot hold the ${classOf(value)} in the field "${name}": ${advice}`)
 }
 
 /**

@@ -6,6 +6,7 @@ mod guide;
 mod reads;
 mod refusals;
 mod released;
+mod streams;
 
 use std::ops::Range;
 use std::time::Duration;
@@ -296,13 +297,16 @@ async fn the_routes_are_those_of_the_openapi_file() {
                 if parameter["in"] == "query" {
                     names.push(name);
                 }
-                if parameter["required"] == true {
+                if name == "offset" {
+                    request += "offset=1&";
+                } else if parameter["required"] == true {
                     request += &format!("{name}=x&");
                 } else if name == "members" {
                     request += "members=true&";
                 }
             }
-            let (_, answer) = client.send(&request, &(headers(2) + "\r\nIdempotency-Key: k"), b"[]").await;
+            let body = if path == "/history/at" { r#"[{"payload":"[]"}]"# } else { "[]" };
+            let (_, answer) = client.call(&request, body).await;
             check_fields(&answer, &operation["responses"]["200"]);
             let (_, error) = client.call(&format!("{request}unknown"), "[]").await;
             assert!(error["cause"].as_str().unwrap().ends_with(&format!("{names:?}")), "{error}");

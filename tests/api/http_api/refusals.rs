@@ -83,19 +83,23 @@ async fn a_compressed_payload_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_without_effect_gets_a_warning() {
+async fn a_key_that_would_have_no_effect_is_refused() {
     let (_network, [a, _b, _c], clients) = three_nodes().await;
     let room = a.subscribe("g").await.unwrap();
     let body = br#"[{"group":"g","payload":""}]"#;
     let with_key = headers(body.len()) + "\r\nIdempotency-Key: k";
-    for request in ["POST /broadcast?group=g", "POST /batch", "POST /history/batch?name=x"] {
-        let (status, answer) = clients[0].send(request, &with_key, body).await;
-        assert_eq!(status, 200);
-        assert!(answer["warning"].as_str().unwrap().contains("Idempotency-Key had no effect"), "{answer}");
-        assert_eq!(clients[0].call(request, body).await.1.get("warning"), None);
+    for request in
+        ["POST /broadcast?group=g", "POST /batch", "POST /history/batch?name=x", "POST /close?members_of=g"]
+    {
+        let (status, error) = clients[0].send(request, &with_key, body).await;
+        assert!(status == 400 && error["cause"].as_str().unwrap().contains("Idempotency-Key"), "{error}");
     }
-    assert_eq!(room.len(), 4);
-    assert_eq!(clients[0].send("POST /history?name=x&group=g", &with_key, body).await.1.get("warning"), None);
+    assert!(room.is_empty() && room.closed_reason().is_none());
+    assert_eq!(
+        clients[0].send("GET /history?name=x&group=g", &with_key, body).await.1["messages"],
+        json!([])
+    );
+    assert_eq!(clients[0].send("POST /history?name=x&group=g", &with_key, body).await.0, 200);
 }
 
 #[tokio::test(start_paused = true)]

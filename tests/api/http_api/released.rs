@@ -152,8 +152,6 @@ async fn other_headers_and_chunks_do_not_change_a_message() {
             "Accept: text/html",
             "Accept-Encoding: gzip",
             "Origin: https://elsewhere.example",
-            "Idempotency-Key: repeated",
-            "Idempotency-Key: repeated",
         ];
         for header in others {
             clients[0].ask_with(request, header, body).await.assert(200, json!({ "skipped": [] }));

@@ -228,6 +228,19 @@ async fn a_rollback_works_while_one_old_node_remains() {
     assert_eq!(replay(&old[2].history, "g", Start::Beginning).await, "0 1 2");
 }
 
+// Catches: an append that ignores its offset while the logs are records, or that misses the imported messages.
+#[tokio::test(start_paused = true)]
+async fn an_append_at_an_offset_names_the_old_nodes_until_they_have_left() {
+    let (_network, last, new) = before_last_step(&["d", "e"]).await;
+    sleep(5 * SECOND).await;
+    let error = new[0].history.publish_at("g", 3, ["2"]).await.unwrap_err();
+    assert!(error.to_string().contains("needs a newer release on c;"), "{error}");
+    last.leave().await;
+    sleep(SECOND).await;
+    assert_eq!(new[0].history.publish_at("g", 1, ["0", "1"]).await.unwrap().offset(), 2);
+    assert_eq!(new[1].history.publish_at("g", 3, ["2"]).await.unwrap().offset(), 3);
+}
+
 // Catches: an old node that joins after the import, and takes the history for empty.
 #[tokio::test(start_paused = true)]
 async fn an_old_node_is_refused_after_the_upgrade() {

@@ -15,6 +15,7 @@ mod quiet;
 mod records;
 mod retention;
 mod splits;
+mod streams;
 
 use std::ops::Range;
 use std::time::Duration;

@@ -38,6 +38,8 @@ fn run_guide(
         json!({ "position": position, "repeat": answers[4]["repeat"] }),
         json!({ "results": results }),
         json!({ "messages": stored, "next": position, "has_more": false }),
+        json!({ "position": answers[7]["position"], "offset": 2 }),
+        json!({}),
         json!({ "count": 3, "missing": [] }),
         json!({ "groups": ["user:7", "user:8"], "missing": [] }),
         json!({ "entries": [], "missing": [] }),

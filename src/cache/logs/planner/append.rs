@@ -3,6 +3,7 @@
 //! * The writer's receipt answers a retry at the same log.
 //! * A repeated append also leaves the IDs of its messages among the keys. Its first attempt may be on the other side
 //!   of a split, and the merge must recognize that copy even after this one has been trimmed.
+//! * An append at a given offset leaves no keys. Its repeat is recognized by the contents at that offset.
 
 use std::cmp::Ordering;
 
@@ -10,14 +11,32 @@ use super::{Operations, Planner, Refusal};
 use crate::cache::logs::operation::{Addition, Message, Receipt};
 use crate::cache::logs::storage::{Limits, Log};
 use crate::cache::logs::{
-    Append, Appended, Channel, Command, Content, Draft, Mark, MessageId, Operation, Segment, Skip, Time,
-    WRITER_TTL,
+    Action, Append, Appended, Channel, Command, Content, Draft, Mark, MessageId, Operation, Segment, Skip,
+    Time, WRITER_TTL,
 };
 use crate::types::{Group, VecMap};
 
 /// The most segments in a log, which exceeds the default `max_messages`. A page lists all of them, in 180 KiB at most,
 /// and must fit in a frame together with the largest payload.
 const MAX_SEGMENTS: usize = 10_240;
+
+/// Returns the result of an append at an `offset` that is not the next: a repeat if `log` has all `drafts` there.
+fn compare(drafts: &[Draft], offset: u64, log: &Log) -> VecMap<usize, Skip> {
+    let mut entries = log.entries_from(offset);
+    let is_stored = drafts.iter().enumerate().all(|(index, draft)| {
+        let entry = entries.next().filter(|entry| entry.offset - offset == index as u64);
+        let content = entry.map(|entry| entry.content());
+        content.is_some_and(|content| content.payload == draft.payload && content.headers == draft.headers)
+    });
+    let extent = log.extent();
+    let skip = |index: usize| {
+        if !is_stored {
+            return Skip::Conflict;
+        }
+        Skip::Repeat { mark: extent.mark_at(offset + index as u64), is_in_log: true }
+    };
+    (0..drafts.len()).map(|index| (index, skip(index))).collect()
+}
 
 impl Planner<'_> {
     /// `is_new` is true if this command creates the log, so that no reader has seen its first epoch.
@@ -37,30 +56,18 @@ impl Planner<'_> {
             }
         }
         let mut previous = log.extent().end();
-        let epoch = self.own_epoch(log.id());
-        let mut messages = Vec::<Message>::with_capacity(append.drafts.len());
-        let mut skipped = VecMap::new();
-        for (index, draft) in append.drafts.iter().enumerate() {
-            let message =
-                self.message_of(command, append, index, draft, previous.next() + messages.len() as u64);
-            let earlier = draft.key.as_ref().and_then(|_| messages.iter().find(|it| it.id == message.id));
-            let original = earlier.map(|earlier| Mark { epoch, offset: earlier.offset });
-            if let Some(mark) = original.or_else(|| Some(self.logs.keys().get(message.id, self.now)?.mark)) {
-                let is_in_log = original.is_some() || log.extent().contains(mark);
-                skipped.insert(index, Skip::Repeat { mark, is_in_log });
-            } else if draft.key.is_some() && self.refuses_keys && !append.is_repeat {
-                // A repeat is exempt, because the refusal would tell its caller that nothing was published.
-                skipped.insert(index, Skip::TooManyKeys);
-            } else {
-                messages.push(message);
+        let (messages, skipped) = match command.action {
+            Action::AppendAt(offset, _) if offset != previous.next() => {
+                (Vec::new(), compare(&append.drafts, offset, log))
             }
-        }
-        let is_refused = skipped.values().any(|skip| *skip == Skip::TooManyKeys);
+            _ => self.sort_drafts(command, append, log),
+        };
+        let is_refused = skipped.values().any(|skip| matches!(skip, Skip::TooManyKeys | Skip::Conflict));
         let needs_receipt = is_refused || !messages.is_empty();
         let mut addition = self.extension(&command.log, log, messages);
         if is_new && let [segment] = &mut addition.segments[..] {
             segment.first = 0;
-            previous.epoch = epoch;
+            previous.epoch = segment.epoch;
         }
         let (end, channel) = (addition.end, self.channel(log, addition.floor));
         if needs_receipt {
@@ -73,6 +80,35 @@ impl Planner<'_> {
         Ok(Appended { previous, end, skipped, channel })
     }
 
+    /// Returns the messages that `append` adds to the end of `log`, and the reason for each that it skips.
+    fn sort_drafts(
+        &self,
+        command: &Command,
+        append: &Append,
+        log: &Log,
+    ) -> (Vec<Message>, VecMap<usize, Skip>) {
+        let extent = log.extent();
+        let epoch = self.own_epoch(log.id());
+        let mut messages = Vec::<Message>::with_capacity(append.drafts.len());
+        let mut skipped = VecMap::new();
+        for (index, draft) in append.drafts.iter().enumerate() {
+            let offset = extent.end().next() + messages.len() as u64;
+            let message = self.message_of(command, append, index, draft, offset);
+            let earlier = draft.key.as_ref().and_then(|_| messages.iter().find(|it| it.id == message.id));
+            let original = earlier.map(|earlier| Mark { epoch, offset: earlier.offset });
+            if let Some(mark) = original.or_else(|| Some(self.logs.keys().get(message.id, self.now)?.mark)) {
+                let is_in_log = original.is_some() || extent.contains(mark);
+                skipped.insert(index, Skip::Repeat { mark, is_in_log });
+            } else if draft.key.is_some() && self.refuses_keys && !append.is_repeat {
+                // A repeat is exempt, because the refusal would tell its caller that nothing was published.
+                skipped.insert(index, Skip::TooManyKeys);
+            } else {
+                messages.push(message);
+            }
+        }
+        (messages, skipped)
+    }
+
     fn message_of(
         &self,
         command: &Command,
@@ -82,6 +118,9 @@ impl Planner<'_> {
         offset: u64,
     ) -> Message {
         let (id, key_deadline) = match &draft.key {
+            _ if matches!(command.action, Action::AppendAt(..)) => {
+                (MessageId::of_append_at(command.writer, append.number, index), None)
+            }
             Some(key) => {
                 (MessageId::of_key(&command.log, key), Some(self.now.plus(self.options.retention.key_ttl)))
             }

@@ -16,6 +16,7 @@
 //!   messages had. So any primary can repeat or continue a merge, and several can run at once.
 //! * **A message keeps its ID and its publish time.** One that the winner has under another mark is skipped: an append
 //!   in flight when the split began can be on both sides, and so can a merge that a second split interrupts.
+//! * **A message whose publisher has chosen its offset never moves.** It is lost instead.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -134,7 +135,7 @@ impl Merge {
                 Some(Operation::Create { log: loser.name.clone(), id: planner.draw(), time: planner.now })
             }
             Step::Clear if breaks(MergeMutation::IgnoreClears) => None,
-            Step::Clear => Pair::of(self.loser.as_ref()?, planner)?.later_clear(),
+            Step::Clear => Pair::of(self.loser.as_ref()?, planner)?.later_clear(&mut self.tally),
             Step::AdoptTraces if breaks(MergeMutation::IgnoreRemovals) => None,
             Step::AdoptTraces => {
                 let Pair { loser, winner, .. } = Pair::of(self.loser.as_ref()?, planner)?;
@@ -200,6 +201,8 @@ struct Sorted {
     traces: Vec<Trace>,
     /// The keys that [`Addition::keys`] would not give the right marks.
     keys: Vec<Key>,
+    /// The number of messages that the winner lacks, and that must not move.
+    lost: u64,
 }
 
 /// An offered log, and the primary's of the same name.
@@ -219,7 +222,7 @@ impl<'a> Pair<'a> {
     }
 
     /// Plans the loser's clear, if it is later than the winner's. It spares the messages that were published after it.
-    fn later_clear(&self) -> Option<Operation> {
+    fn later_clear(&self, tally: &mut Tally) -> Option<Operation> {
         let (theirs, ours) = (&self.loser.head.past, self.winner.past());
         let clearing = theirs.clearing.filter(|clearing| !ours.has_cleared(clearing.id))?;
         if ours.clearing.is_some_and(|own| own.time > clearing.time && !theirs.has_cleared(own.id)) {
@@ -228,7 +231,9 @@ impl<'a> Pair<'a> {
         let mut restart = self.planner.restart(&self.loser.name, clearing);
         let mut is_after_kept = false;
         for entry in self.winner.entries_from(0) {
-            let is_kept = entry.time > clearing.time;
+            let is_later = entry.time > clearing.time;
+            let is_kept = is_later && !entry.id.is_fixed();
+            tally.lost += u64::from(is_later && !is_kept);
             if is_kept {
                 let joined = restart.kept.pop_if(|_| is_after_kept);
                 restart
@@ -275,7 +280,8 @@ impl<'a> Pair<'a> {
         let has = if keeps_marks { Some(self.winner.extent().last).max(fork) } else { fork };
         let mut messages = std::mem::take(&mut run.messages);
         messages.retain(|message| Some(message.offset) > has && !is_cleared(message));
-        let Sorted { messages, traces, keys } = self.sort(messages, keeps_marks, &coverage);
+        let Sorted { messages, traces, keys, lost } = self.sort(messages, keeps_marks, &coverage);
+        tally.lost += lost;
         let mut addition = if keeps_marks {
             self.continuation(&run, messages)
         } else {
@@ -326,6 +332,9 @@ impl<'a> Pair<'a> {
                     mark: original.unwrap_or(mark),
                     deadline,
                 }));
+            } else if message.id.is_fixed() {
+                sorted.lost += 1;
+                continue;
             } else {
                 message.offset = winner.extent().end().next() + sorted.messages.len() as u64;
                 message.content.former =

@@ -89,7 +89,7 @@ impl<'a> Planner<'a> {
                 return Err(Refusal::Outdated);
             }
             Action::Read(query) => encode(&self.read(name, log, query, &mut operations)),
-            Action::Append(append) => {
+            Action::Append(append) | Action::AppendAt(_, append) => {
                 encode(&self.append(command, append, log, stored.is_none(), &mut operations)?)
             }
             Action::Edit(edit) => encode(&self.edit(name, log, *edit, &mut operations)),

@@ -106,11 +106,13 @@ fn pieces() -> Vec<Piece> {
 
 fn commands() -> Vec<Command> {
     let draft = Draft { key: Some("k".into()), payload: "p".into(), headers: headers() };
+    let append = Append { number: 8, is_repeat: true, drafts: vec![draft] };
     let actions = [
         Action::Read(Query { from: 1, limit: 2, counts: [3].into_iter().collect() }),
-        Action::Append(Append { number: 8, is_repeat: true, drafts: vec![draft] }),
+        Action::Append(append.clone()),
         Action::Edit(Edit::Remove(END)),
         Action::Edit(Edit::Clear(12)),
+        Action::AppendAt(3, append),
     ];
     actions.map(|action| Command::new("g".into(), 7, action)).into()
 }
@@ -119,7 +121,6 @@ fn commands() -> Vec<Command> {
 fn operations_and_pieces() {
     assert_covers::<Operation>(&operations(), &[]);
     assert_covers::<Trim>(&operations(), &[]);
-    assert_covers::<Skip>(&operations(), &[]);
     assert_covers::<Piece>(&pieces(), &[]);
     check_postcard("logs-operation", &operations());
     check_postcard("logs-piece", &pieces());
@@ -130,7 +131,11 @@ fn commands_and_results() {
     assert_covers::<Action>(&commands(), &[]);
     check_postcard("logs-command", &commands());
     let channel = Some(Channel { epoch: 15, floor: 1 });
-    check_postcard("logs-appended", &[Appended { previous: OTHER, end: END, skipped: skipped(), channel }]);
+    let conflict = [(0, Skip::Conflict)].into_iter().collect();
+    let results =
+        [skipped(), conflict].map(|skipped| Appended { previous: OTHER, end: END, skipped, channel });
+    assert_covers::<Skip>(&results, &[]);
+    check_postcard("logs-appended", &results);
     check_postcard("logs-write-command", &[WriteCommand::Log(Box::new(commands().remove(0)))]);
     check_postcard("logs-read-command", &[ReadCommand::Logs(Some("g".into()))]);
 }

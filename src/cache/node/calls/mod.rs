@@ -150,8 +150,11 @@ impl Calls {
     ) {
         if let Command::Write(write) = &mut operation
             && !shared.peers().has_log_format()
+            && !write.convert_for_records(&shared.settings.config)
         {
-            write.convert_for_records(&shared.settings.config);
+            let error = shared.peers().lack_of_log_format(partition);
+            shared.outbox.push(CacheEffect::Done { ticket, result: Err(error) });
+            return;
         }
         if let Err(error) = self.admit(partition, &operation, &options, now, shared) {
             shared.outbox.push(CacheEffect::Done { ticket, result: Err(error) });

@@ -14,7 +14,9 @@
 use super::format::MARKER;
 use super::{Hello, PeerUpdate, Peers};
 use crate::cache::config::{CacheConfig, CacheTerms};
+use crate::cache::error::CacheError;
 use crate::cache::node::message::CacheMessage;
+use crate::cache::partition::PartitionId;
 use crate::types::Peer;
 
 /// The value of the marker. Peers compare it, so the text is part of the protocol.
@@ -53,6 +55,15 @@ impl Peers {
     /// Returns `true` if the view or the links have a node of release 0.2.0.
     pub(in crate::cache::node) fn sees_older_release(&self) -> bool {
         self.of_older_release.iter().any(|peer| self.known.contains_key(peer))
+    }
+
+    /// Returns the error for a command that needs the format, which this node has yet to adopt.
+    pub(in crate::cache::node) fn lack_of_log_format(&self, partition: PartitionId) -> CacheError {
+        if !self.has_older_release() {
+            return CacheError::NotActive { partition };
+        }
+        let nodes = self.of_older_release.iter().map(|peer| peer.node.clone()).collect();
+        CacheError::NeedsUpgrade { feature: "publishing at an offset".to_owned(), nodes }
     }
 
     /// Returns `true` if the last `Hello` of some peer had the format.

@@ -60,6 +60,34 @@ fn the_losers_messages_move_behind_the_winners() {
     assert_eq!(page.channel_epoch, channel_epoch);
 }
 
+impl Primary {
+    fn publish_at(&mut self, offset: u64, text: &str) -> Appended {
+        self.number += 1;
+        self.now += Duration::from_millis(10);
+        self.run(self.options.seed, Action::AppendAt(offset, append_of(self.number, text))).unwrap()
+    }
+}
+
+// Catches: a message that moves from its given offset, or whose retry then succeeds without it.
+#[test]
+fn a_message_with_a_given_offset_is_lost_and_not_moved() {
+    let ([mut winner, mut loser], shared) = split();
+    winner.publish("a");
+    loser.publish("x");
+    loser.publish_at(4, "y z");
+    assert_eq!(winner.merge(&loser, shared), Tally { reappended: 1, lost: 2 });
+    let retry = Action::AppendAt(4, append_of(loser.number, "y z"));
+    let result: Appended = winner.run(loser.options.seed, retry).unwrap();
+    assert_eq!((&*winner.text(), result.skipped.get(&0)), ("1 2 a x*", Some(&Skip::Conflict)));
+
+    let ([mut winner, mut loser], shared) = split();
+    loser.edit(Edit::Clear(7));
+    winner.publish_at(3, "a");
+    winner.publish("b");
+    assert_eq!(winner.merge(&loser, shared), Tally { reappended: 0, lost: 1 });
+    assert_eq!(winner.text(), "b*");
+}
+
 #[test]
 fn a_loser_that_continues_the_winner_keeps_its_marks() {
     let ([winner, mut loser], shared) = split();
