@@ -76,6 +76,8 @@ struct Facts {
     may_be_removed: HashSet<Bytes>,
     payloads: HashMap<Position, Bytes>,
     predecessors: HashMap<Position, Position>,
+    /// The positions that have followed each one with the offset 0.
+    first_messages: HashMap<Position, HashSet<Position>>,
     /// By channel epoch and offset, which is all that a client of Centrifugo's protocol resumes with.
     channel_payloads: HashMap<(u64, u64), Bytes>,
 }
@@ -106,7 +108,17 @@ impl Facts {
     /// Checks that a reader may go from `at` directly to `position`.
     fn step(&mut self, at: Position, position: Position) -> Result<(), String> {
         if position.offset() == at.offset() + 1 {
-            return match self.predecessors.insert(position, at).filter(|other| *other != at) {
+            if at.offset() == 0 {
+                self.first_messages.entry(at).or_default().insert(position);
+            }
+            // A merge gives a log that has had no message those of another side, so two starts can lead to one message.
+            // Their readers have missed nothing, unless one of the starts has led to another message too.
+            let has_one_successor =
+                |start: Position| self.first_messages.get(&start).is_some_and(|next| next.len() == 1);
+            let other = self.predecessors.insert(position, at);
+            let differs =
+                |other: &Position| *other != at && !(has_one_successor(at) && has_one_successor(*other));
+            return match other.filter(differs) {
                 Some(other) => Err(format!("order: {position:?} follows both {at:?} and {other:?}")),
                 None => Ok(()),
             };
