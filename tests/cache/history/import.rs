@@ -319,10 +319,10 @@ async fn a_node_that_hears_late_of_the_last_old_node_fails_no_call() {
     assert_upgraded(&new).await;
 }
 
-// Catches: a node that refuses the new format for good, because it has missed the end of the last old node.
+// Catches: a node that takes the new format for a conflict, because it has missed the end of the last old node.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_was_away_while_the_last_old_node_left_returns() {
-    for (is_frozen, seconds) in [(false, 20), (false, 200), (true, 2), (true, 200)] {
+    for (is_frozen, seconds) in [(false, 60), (true, 2), (true, 60)] {
         let (network, last, new) = before_last_step(&["d", "e", "f", "g"]).await;
         if is_frozen {
             network.freeze("g");
@@ -333,6 +333,12 @@ async fn a_node_that_was_away_while_the_last_old_node_left_returns() {
             sleep(seconds * SECOND).await;
             network.thaw("g");
             network.heal_all();
+            for _ in 0..500 {
+                if let Err(error) = new[3].history.read("g", Start::Now, 0).await {
+                    assert!(error.is_retryable(), "{error}");
+                }
+                sleep(SECOND / 500).await;
+            }
         };
         tokio::join!(last.leave(), back);
         assert_upgraded(&new).await;
