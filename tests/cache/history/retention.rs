@@ -311,6 +311,34 @@ async fn a_flood_leaves_the_other_rooms_most_of_their_messages() {
     }
 }
 
+// Catches: evicted messages whose block keeps their memory, so that a flood costs small rooms more than it takes.
+#[tokio::test(start_paused = true)]
+#[cfg_attr(debug_assertions, ignore = "slow without optimisation")]
+async fn a_steady_flood_of_subscriptions_leaves_three_quarters_of_small_messages() {
+    let cluster = Cluster::open(config().max_memory(MAX_MEMORY)).await;
+    let rooms = names("room", 280);
+    for round in 0..10 {
+        for room in &rooms {
+            cluster.all[round % 3]
+                .publish_at(room, 1 + 20 * round as u64, vec![vec![b'x'; 100]; 20])
+                .await
+                .unwrap();
+            sleep(SECOND / 5).await;
+        }
+    }
+    sleep(5 * SECOND).await;
+    let before = cluster.retained(&rooms).await;
+    for batch in names("flood", 24_000).chunks(3) {
+        let subscribe = |(history, name)| History::subscribe(history, name, Start::Last(50));
+        let _held = join_all(cluster.all.iter().zip(batch).map(subscribe)).await;
+        sleep(SECOND / 50).await;
+    }
+    let after = cluster.retained(&rooms).await;
+    println!("{after} of {before}");
+    assert!((MAX_MEMORY / 175..280 * 200).contains(&before), "{before} messages fill the history");
+    assert!(100 * after >= 75 * before, "{after} of {before}");
+}
+
 // Catches: keys without a quota, repeats that the quota refuses, and a refusal that outlasts the keys.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(debug_assertions, ignore = "slow without optimisation")]

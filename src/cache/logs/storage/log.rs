@@ -275,6 +275,14 @@ impl Log {
         }
     }
 
+    /// Trims for an expiry or an eviction, which must free all the memory of its messages.
+    pub(super) fn shorten(&mut self, floor: u64, garbage: &mut Garbage) {
+        self.trim(floor, garbage);
+        if let Some(body) = &mut self.body {
+            body.messages.release_trimmed();
+        }
+    }
+
     pub(super) fn remove(&mut self, removal: &Removal) {
         let body = self.body_mut();
         for offset in &removal.offsets {

@@ -213,6 +213,11 @@ impl Messages {
         self.release(0, self.totals.capacity / 3);
     }
 
+    /// Frees the space of the trimmed messages in the first block, which [`Self::trim`] may keep for later appends.
+    pub(super) fn release_trimmed(&mut self) {
+        self.release(0, FULL_BLOCK_SLACK);
+    }
+
     /// Drops the message at `offset`, if there is one.
     pub(super) fn remove(&mut self, offset: u64) {
         let index = self.index_of(offset);

@@ -240,7 +240,7 @@ impl Logs {
 
     fn trim(&mut self, name: &Group, trim: Trim, seq: u64, now: Time) {
         match trim {
-            Trim::Floor(floor) => self.write(name, seq, now, |log, garbage| log.trim(floor, garbage)),
+            Trim::Floor(floor) => self.write(name, seq, now, |log, garbage| log.shorten(floor, garbage)),
             Trim::Renew(time) => self.write(name, seq, now, |log, _| log.renew(time)),
             Trim::Drop if self.get(name).is_some_and(|log| log.seq() < seq) => self.replace(name, None),
             Trim::Drop => {}
