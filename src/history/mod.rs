@@ -435,7 +435,7 @@ impl History {
     /// # Errors
     /// * [`HistoryError::Conflict`] if the group has other messages at those offsets, has trimmed them, or ends earlier.
     /// * [`HistoryError::BatchSize`] unless there are 1 to 256 messages. Several may have 256 KiB together.
-    /// * [`CacheError::NeedsUpgrade`](crate::cache::CacheError::NeedsUpgrade) beside a node of release 0.2.0.
+    /// * [`CacheError::NeedsUpgrade`] beside a node of release 0.2.0.
     /// * Otherwise the same as [`History::publish`].
     ///
     /// # Cancel safety
